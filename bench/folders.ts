@@ -9,7 +9,7 @@ import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'nod
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { createInterface } from 'node:readline'
-import type { SearchResult } from '../agent/features/artifacts/api.ts'
+import type { SearchResult } from '../agent/features/artifacts/schemas.ts'
 import { Bundle, type RealAgent, run, until } from '../test/support/agents.ts'
 import { Network } from '../test/support/network.ts'
 import { type Bench, scaled, timed } from './support/harness.ts'

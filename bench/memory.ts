@@ -5,7 +5,7 @@
 import { once } from 'node:events'
 import { get, type IncomingMessage } from 'node:http'
 import { setTimeout as delay } from 'node:timers/promises'
-import type { NixConfView } from '../agent/features/nix/api.ts'
+import type { NixConfView } from '../agent/features/nix/schemas.ts'
 import { Bundle, RealAgent, until } from '../test/support/agents.ts'
 import { has } from '../test/support/needs.ts'
 import { trust } from '../test/support/network.ts'

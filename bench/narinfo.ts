@@ -3,8 +3,8 @@
  * each publishes something. Against nginx with a static cache on this machine, which has no other node to think of.
  */
 import { randomBytes } from 'node:crypto'
-import type { NixConfView } from '../agent/features/nix/api.ts'
 import { encodeNix32 } from '../agent/features/nix/formats/nix32.ts'
+import type { NixConfView } from '../agent/features/nix/schemas.ts'
 import { Bundle, RealAgent, until } from '../test/support/agents.ts'
 import { has } from '../test/support/needs.ts'
 import { Network } from '../test/support/network.ts'

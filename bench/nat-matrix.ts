@@ -7,7 +7,7 @@
  */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import type { PeerView } from '../agent/features/peers/api.ts'
+import type { PeerView } from '../agent/features/peers/schemas.ts'
 import { table } from '../agent/tools/cli/table.ts'
 import { invite, joinWith, Lab, says } from '../test/cluster/members.ts'
 import { NatLab, ROUTER_KINDS, type RouterKind } from '../test/lab/nat-lab.ts'

@@ -4,7 +4,7 @@
  * nothing to check or store. All on one machine, so by one clock: each process notes the millisecond itself.
  */
 import { setTimeout as delay } from 'node:timers/promises'
-import type { PublishResult } from '../agent/features/artifacts/api.ts'
+import type { PublishResult } from '../agent/features/artifacts/schemas.ts'
 import { Bundle, RealAgent, until } from '../test/support/agents.ts'
 import { type Bench, quantile, type Report, scaled } from './support/harness.ts'
 import { Random } from './support/random.ts'

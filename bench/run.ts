@@ -3,7 +3,7 @@
  * the same rootless engine through its socket. Needs root, and what the tests of apps need.
  */
 import { setTimeout as delay } from 'node:timers/promises'
-import type { DeployEvent, DeployRequest } from '../agent/features/apps/api.ts'
+import type { DeployEvent, DeployRequest } from '../agent/features/apps/schemas.ts'
 import { Bundle, RealAgent, run } from '../test/support/agents.ts'
 import { pushBusybox, TestPodman } from '../test/support/podman.ts'
 import { type Bench, byTurns, scaled, timed } from './support/harness.ts'

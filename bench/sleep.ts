@@ -4,7 +4,7 @@
  */
 import { once } from 'node:events'
 import { setTimeout as delay } from 'node:timers/promises'
-import type { PeerView } from '../agent/features/peers/api.ts'
+import type { PeerView } from '../agent/features/peers/schemas.ts'
 import { invite, joinWith, Lab, says } from '../test/cluster/members.ts'
 import { freePort, type RealAgent, run, until } from '../test/support/agents.ts'
 import { webServer } from '../test/support/web-server.ts'

@@ -7,7 +7,7 @@
 import { createReadStream, mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import type { PublishResult } from '../agent/features/artifacts/api.ts'
+import type { PublishResult } from '../agent/features/artifacts/schemas.ts'
 import { Bundle, RealAgent, until } from '../test/support/agents.ts'
 import { calm } from './support/calm.ts'
 import { type Bench, isQuick, type Report, timed } from './support/harness.ts'

@@ -2,7 +2,7 @@
  * Two agents of a closed network, of which one offers the ports of an application and the other forwards to them: for what measures forwards.
  */
 import { writeFileSync } from 'node:fs'
-import type { ForwardEvent } from '../../agent/features/services/api.ts'
+import type { ForwardEvent } from '../../agent/features/services/schemas.ts'
 import { Bundle, freePort, RealAgent, until } from '../../test/support/agents.ts'
 import type { LanHost } from './lan.ts'
 

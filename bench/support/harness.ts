@@ -70,12 +70,12 @@ export function median(values: readonly number[]): number {
 }
 
 /** Median of the ratios within each turn: what changes from turn to turn falls out. */
-export function ratio(ours: readonly number[], theirs: readonly number[]): number {
+function ratio(ours: readonly number[], theirs: readonly number[]): number {
   if (ours.length !== theirs.length) return median(ours) / median(theirs)
   return median(ours.map((value, turn) => value / (theirs[turn] ?? Number.NaN)))
 }
 
-export type Unit = 'copies' | 'x' | 'ms' | 'MB/s' | '/s' | 'MB' | 'KB' | '%' | 'KB/h' | 'us' | 's'
+type Unit = 'copies' | 'x' | 'ms' | 'MB/s' | '/s' | 'MB' | 'KB' | '%' | 'KB/h' | 'us' | 's'
 
 export type Result = {
   what: string

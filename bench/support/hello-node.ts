@@ -22,7 +22,7 @@ export type Kind = 'plain' | 'open' | 'member'
 export type Membership = { network: Uint8Array; secret: Uint8Array; chains: Uint8Array[] }
 /** Since the dial began: it returned; the peer has told its protocols; it has answered on a stream of one. */
 export type Times = { dialledMs: number; identifiedMs: number; answeredMs: number }
-export type Memory = { residentBytes: number; liveBytes: number }
+type Memory = { residentBytes: number; liveBytes: number }
 
 type Calls = {
   /** Makes the keys of as many nodes. */

@@ -1,7 +1,7 @@
 /** Members of `home` with real root helpers, for tests of volumes. */
 import { DatabaseSync } from 'node:sqlite'
-import type { NetworkDetail } from '../../agent/features/network-admin/api.ts'
-import type { VolumeView } from '../../agent/features/volumes/api.ts'
+import type { NetworkDetail } from '../../agent/features/network-admin/schemas.ts'
+import type { VolumeView } from '../../agent/features/volumes/schemas.ts'
 import { imageIdOf } from '../../agent/features/volumes/stores.ts'
 import { connectDisks } from '../../agent/system/helpers/volumes/client.ts'
 import { type Helper, type HelperOptions, startHelper } from '../agent/features/volumes/helper.ts'

@@ -4,8 +4,8 @@
  */
 import { randomBytes } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
-import type { PublishResult } from '../../agent/features/artifacts/api.ts'
-import type { TransferList } from '../../agent/features/transfers/api.ts'
+import type { PublishResult } from '../../agent/features/artifacts/schemas.ts'
+import type { TransferList } from '../../agent/features/transfers/schemas.ts'
 import { median } from '../../bench/support/harness.ts'
 import { allSee, invite, Lab } from '../cluster/members.ts'
 import { freePort, type RealAgent, until } from '../support/agents.ts'

@@ -5,7 +5,7 @@
  */
 import assert from 'node:assert/strict'
 import { mkdirSync } from 'node:fs'
-import type { PeerView } from '../../agent/features/peers/api.ts'
+import type { PeerView } from '../../agent/features/peers/schemas.ts'
 import { allSee, invite, joinWith, Lab, SOON_MS_MAX, says } from '../cluster/members.ts'
 import { NatLab, type RouterKind } from '../lab/nat-lab.ts'
 import { type RealAgent, run, until } from '../support/agents.ts'

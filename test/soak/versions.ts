@@ -9,8 +9,8 @@ import { createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import type { SearchResult } from '../../agent/features/artifacts/api.ts'
-import type { ForwardEvent } from '../../agent/features/services/api.ts'
+import type { SearchResult } from '../../agent/features/artifacts/schemas.ts'
+import type { ForwardEvent } from '../../agent/features/services/schemas.ts'
 import { freePort, RealAgent, SOURCES, until } from '../support/agents.ts'
 
 /** The end of main before upgrades were thought of: what any later version has to live with. */

@@ -1,8 +1,8 @@
 /**
  * Several real agents that know each other: the first is the bootstrap of the others. All are ended, and their state removed, on disposal.
  */
-import type { ArtifactDetail, SearchResult } from '../../agent/features/artifacts/api.ts'
-import type { NixConfView } from '../../agent/features/nix/api.ts'
+import type { ArtifactDetail, SearchResult } from '../../agent/features/artifacts/schemas.ts'
+import type { NixConfView } from '../../agent/features/nix/schemas.ts'
 import { type AgentOptions, RealAgent, until } from './agents.ts'
 
 export class Network implements AsyncDisposable {

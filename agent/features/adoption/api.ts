@@ -1,22 +1,10 @@
 /** The local API for taking over the image tags and files of a member that is about to go, or has gone. */
 import { z } from 'zod'
 import { type Route, route } from '../../tools/api/route.ts'
-import { networkRef, node, ref } from '../../tools/api/schemas.ts'
-
-/** A repository, a colon and a tag. */
-const NAME_LENGTH_MAX = 368
-
-/** `name` is `repository:tag` for an image. `content` is its digest, or the CID of a file, folder or app. */
-const item = z.strictObject({
-  type: z.enum(['image', 'file', 'folder', 'app']),
-  name: z.string().max(NAME_LENGTH_MAX),
-  content: ref,
-})
-export type Adoptable = z.infer<typeof item>
+import { networkRef, ref } from '../../tools/api/schemas.ts'
+import { type Adoptable, type AdoptableList, adoptable, item } from './schemas.ts'
 
 const memberRequest = z.strictObject({ member: ref, network: networkRef.exactOptional() })
-const adoptable = z.object({ ...node, network: z.string(), connected: z.boolean(), items: z.array(item) })
-export type AdoptableList = z.infer<typeof adoptable>
 
 type AdoptionApi = {
   list(member: string, network: string | undefined): AdoptableList

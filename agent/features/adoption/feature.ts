@@ -15,7 +15,8 @@ import type { Catalog } from '../artifacts/catalog.ts'
 import { networkToPublish } from '../artifacts/destination.ts'
 import { type FetchByRefDeps, fetchByRef } from '../artifacts/fetch.ts'
 import type { Registry } from '../oci/registry.ts'
-import { type Adoptable, adoptionRoutes } from './api.ts'
+import { adoptionRoutes } from './api.ts'
+import type { Adoptable } from './schemas.ts'
 
 type AdoptionDeps = FetchByRefDeps & {
   networks: RunningNetworks

@@ -5,9 +5,9 @@ import { slotName } from '../../../protocols/run/instance.ts'
 import { withTimeout } from '../../base/abort.ts'
 import { networkFor } from '../../tools/api/caller.ts'
 import { type Route, route } from '../../tools/api/route.ts'
-import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
 import { type Directory, idOf } from './directory.ts'
 import type { Hosts } from './hosts.ts'
+import type { DeployEvent, DeployRequest, PlanStep } from './schemas.ts'
 
 /** A little longer than a node waits for a registry. */
 const ANSWER_MS_MAX = 4_000

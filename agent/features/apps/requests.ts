@@ -19,23 +19,8 @@ import { eachInSlices } from '../../base/slices.ts'
 import { lapseOf } from '../../engine/networks/lapse.ts'
 import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
 import { intended } from '../../tools/config/nearest.ts'
-import type { PublishResult } from '../artifacts/api.ts'
+import type { PublishResult } from '../artifacts/schemas.ts'
 import { serviceName } from '../services/internal-names.ts'
-import type {
-  AppDraft,
-  AppPublication,
-  DeployEvent,
-  DeployRequest,
-  ExecMessage,
-  ExecReply,
-  InstanceList,
-  InstanceView,
-  LogLine,
-  LogQuery,
-  MoveRequest,
-  Ref,
-  StatsList,
-} from './api.ts'
 import type { AppClosures } from './closures.ts'
 import { type Deployment, defaultName, deploy, type Site } from './deploy.ts'
 import type { Deployed } from './deployed.ts'
@@ -50,6 +35,21 @@ import { type AppImages, isNetworkImage } from './images.ts'
 import type { Projects } from './projects/projects.ts'
 import type { PublishedApps } from './published.ts'
 import { expectNoConflict } from './replaced.ts'
+import type {
+  AppDraft,
+  AppPublication,
+  DeployEvent,
+  DeployRequest,
+  ExecMessage,
+  ExecReply,
+  InstanceList,
+  InstanceView,
+  LogLine,
+  LogQuery,
+  MoveRequest,
+  Ref,
+  StatsList,
+} from './schemas.ts'
 import type { Vpcs } from './vpc/start.ts'
 import { adoptionHint, wantsText } from './wants.ts'
 

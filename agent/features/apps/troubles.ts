@@ -3,12 +3,12 @@ import { adviceIn } from '../../base/advice.ts'
 import { publisherOf } from '../../engine/credentials/keys/peer-id.ts'
 import { lapseOf } from '../../engine/networks/lapse.ts'
 import type { Reported } from '../../tools/health/trouble.ts'
-import type { InstanceView } from './api.ts'
 import type { Placed } from './directory.ts'
 import { endingOf, isAiling, isOver } from './ending.ts'
 import type { Host } from './host/host.ts'
 import { isServing } from './host/supervisor.ts'
 import { type RunSite, viewer } from './requests.ts'
+import type { InstanceView } from './schemas.ts'
 
 /** Described in one status, this node's first: members decide how many there are. */
 const AILING_MAX = 1_000

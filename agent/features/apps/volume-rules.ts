@@ -2,11 +2,11 @@
 import type { App } from '../../../protocols/run/app.ts'
 import { slotName } from '../../../protocols/run/instance.ts'
 import { AgentError } from '../../base/error.ts'
-import type { VolumeView } from '../volumes/api.ts'
+import type { VolumeView } from '../volumes/schemas.ts'
 import type { Volumes } from '../volumes/volumes.ts'
-import type { DeployRequest } from './api.ts'
 import type { Directory, Placed } from './directory.ts'
 import type { Candidate } from './placement.ts'
+import type { DeployRequest } from './schemas.ts'
 
 type Site = { directory: Pick<Directory, 'list'>; volumes: Pick<Volumes, 'find'> }
 type Wanted = Pick<DeployRequest, 'project' | 'movesWith' | 'force' | 'dryRun' | 'unit'> & { name: string }

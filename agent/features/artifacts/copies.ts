@@ -19,10 +19,10 @@ import { AgentError } from '../../base/error.ts'
 import { BLOBS_MAX, type Holders } from '../../engine/content/holders.ts'
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
 import { FOLDER_MARK } from '../../engine/content/store/blob-notes.ts'
-import type { ArtifactDetail } from './api.ts'
 import type { Artifact } from './artifacts.ts'
 import { eachBySize, type FetchByRefDeps, isHere, readEntries, readManifest } from './fetch.ts'
 import { partsOf } from './manifest-parts.ts'
+import type { ArtifactDetail } from './schemas.ts'
 
 /** A user is waiting, and the publishers can be listed without the manifest. */
 const MANIFEST_MS_MAX = 2_000

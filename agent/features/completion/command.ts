@@ -6,11 +6,11 @@ import type { Command } from 'commander'
 import { AgentError } from '../../base/error.ts'
 import type { Client } from '../../tools/api/client.ts'
 import type { CommandLine } from '../../tools/cli/command-line.ts'
-import type { InstanceList } from '../apps/api.ts'
-import type { ArtifactView, SearchResult } from '../artifacts/api.ts'
-import type { InvitationList, MemberList, NetworkList } from '../network-admin/api.ts'
-import type { TrustedKeyView } from '../nix/api.ts'
-import type { PinList } from '../storage/api.ts'
+import type { InstanceList } from '../apps/schemas.ts'
+import type { ArtifactView, SearchResult } from '../artifacts/schemas.ts'
+import type { InvitationList, MemberList, NetworkList } from '../network-admin/schemas.ts'
+import type { TrustedKeyView } from '../nix/schemas.ts'
+import type { PinList } from '../storage/schemas.ts'
 
 const SHELLS = { bash, zsh, fish } as const
 

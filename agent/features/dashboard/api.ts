@@ -2,7 +2,21 @@
 import { z } from 'zod'
 import type { Caller } from '../../tools/api/caller.ts'
 import { type Awaitable, type Route, route } from '../../tools/api/route.ts'
-import { count, errorBody, networkRef, ref } from '../../tools/api/schemas.ts'
+import { networkRef, ref } from '../../tools/api/schemas.ts'
+import {
+  type Change,
+  change,
+  type Ended,
+  ended,
+  type Link,
+  link,
+  type Opened,
+  opened,
+  type Share,
+  share,
+  type Task,
+  taskList,
+} from './schemas.ts'
 
 /** The page watches about a dozen. */
 const WATCHED_MAX = 24
@@ -10,40 +24,6 @@ const WATCHED_MAX = 24
 const watched = z.union([ref.transform((one) => [one]), z.array(ref).max(WATCHED_MAX)], {
   error: `must name 1 to ${WATCHED_MAX} endpoints, as in ?watch=status&watch=transfers`,
 })
-/** The reply of a watched endpoint: once at the start, and then whenever it has changed. */
-const change = z.object({
-  path: z.string(),
-  value: z.unknown().exactOptional(),
-  error: errorBody.shape.error.exactOptional(),
-})
-export type Change = z.infer<typeof change>
-
-/** The link is `URL/#code=CODE`. */
-const link = z.object({ url: z.string(), code: z.string(), validSeconds: count })
-export type Link = z.infer<typeof link>
-
-/** The link is `http://ADDRESS/#view=KEY`. */
-const share = z.object({ address: z.string(), key: z.string() })
-export type Share = z.infer<typeof share>
-
-const ended = z.object({ ended: count })
-export type Ended = z.infer<typeof ended>
-
-/** `isForward`: names do not work on this machine, so the URL is that of a temporary forward. */
-const opened = z.object({ url: z.string(), isForward: z.boolean() })
-export type Opened = z.infer<typeof opened>
-
-/** Work that the page has started. `path` is that of its request, such as `instances/:ref/restart`. */
-const task = z.object({
-  id: z.string(),
-  path: z.string(),
-  ref: z.string().nullable(),
-  state: z.enum(['running', 'done', 'failed']),
-  error: errorBody.shape.error.exactOptional(),
-})
-export type Task = z.infer<typeof task>
-const taskList = z.object({ tasks: z.array(task) })
-export type TaskList = z.infer<typeof taskList>
 
 type DashboardApi = {
   tasks(): Task[]

@@ -14,7 +14,7 @@ import { CpuBudget } from '../../engine/mesh/limits/cpu-budget.ts'
 import type { Caller } from '../../tools/api/caller.ts'
 import { API_PREFIX } from '../../tools/api/client.ts'
 import type { Route } from '../../tools/api/route.ts'
-import type { Change } from './api.ts'
+import type { Change } from './schemas.ts'
 
 /** Between two rounds of one stream. */
 const PAUSE_MS = 1_000

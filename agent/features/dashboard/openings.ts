@@ -2,10 +2,10 @@
 import { withTimeout } from '../../base/abort.ts'
 import { AgentError } from '../../base/error.ts'
 import { forwardedName, parseServiceName } from '../services/internal-names.ts'
-import type { NameList } from '../services/names/api.ts'
 import { answersByName } from '../services/names/by-name.ts'
+import type { NameList } from '../services/names/schemas.ts'
 import type { ServiceRequests } from '../services/requests.ts'
-import type { Opened } from './api.ts'
+import type { Opened } from './schemas.ts'
 
 /** A working day. The next click starts another. */
 const FORWARD_MS = 12 * 3_600_000

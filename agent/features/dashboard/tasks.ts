@@ -7,7 +7,7 @@ import { AgentError, reasonOf } from '../../base/error.ts'
 import { API_PREFIX } from '../../tools/api/client.ts'
 import type { Call, Route } from '../../tools/api/route.ts'
 import { Work } from '../../tools/api/server.ts'
-import type { Task } from './api.ts'
+import type { Task } from './schemas.ts'
 
 /** Far more than a person starts. */
 const RUNNING_MAX = 64

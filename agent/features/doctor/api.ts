@@ -1,10 +1,6 @@
 /** The local API for the agent's health checks. */
-import { z } from 'zod'
 import { type Awaitable, type Route, route } from '../../tools/api/route.ts'
-import { check } from '../../tools/api/schemas.ts'
-
-const doctorResult = z.object({ checks: z.array(check) })
-export type DoctorResult = z.infer<typeof doctorResult>
+import { type DoctorResult, doctorResult } from './schemas.ts'
 
 export function doctorRoutes(runChecks: (signal: AbortSignal) => Awaitable<DoctorResult>): Route[] {
   return [

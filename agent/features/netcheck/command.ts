@@ -5,7 +5,7 @@ import type { CommandLine } from '../../tools/cli/command-line.ts'
 import { count, showDuration, showMs } from '../../tools/cli/measures.ts'
 import { fields, table } from '../../tools/cli/table.ts'
 import type { Terminal } from '../../tools/cli/terminal.ts'
-import type { NetcheckResult } from './api.ts'
+import type { NetcheckResult } from './schemas.ts'
 
 const NAT: Readonly<Record<NetcheckResult['nat']['kind'], string>> = {
   none: 'none: members see this machine’s own address',

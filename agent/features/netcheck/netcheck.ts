@@ -15,7 +15,7 @@ import { defaultGateway } from '../../engine/mesh/nat/gateway.ts'
 import { hasDefaultRoute6 } from '../../engine/mesh/nat/network-change.ts'
 import { connectRouter, type MappingView } from '../../engine/mesh/nat/port-mapping.ts'
 import type { NatKind, StunResult } from '../../engine/mesh/nat/stun-client.ts'
-import type { AddressView, NetcheckResult, PortMappingView, RelayView } from './api.ts'
+import type { AddressView, NetcheckResult, PortMappingView, RelayView } from './schemas.ts'
 
 const ASK_MS_MAX = 6_000
 const DNS_MS_MAX = 2_000

@@ -1,7 +1,7 @@
 /** What a revocation or a narrower delegation would do by putting another policy in force, or by letting members back in. */
 import type { Membership } from '../../engine/credentials/membership.ts'
 import { changedRules, effectsOf, type Listed } from './policy-preview.ts'
-import type { Preview } from './revocation/api.ts'
+import type { Preview } from './revocation/schemas.ts'
 
 /** Empty if the rules stay the same and nobody returns. */
 export function policyChange(

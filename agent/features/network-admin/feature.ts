@@ -1,8 +1,7 @@
 /** Managing networks: creating, joining and leaving them, invitations, members, policies and the audit log. */
 
 import { AgentError } from '../../base/error.ts'
-import type { MetricTable } from '../../base/metric.ts'
-import { counter, gauge, meter } from '../../base/metric.ts'
+import { counter, gauge, type MetricTable, meter } from '../../base/metric.ts'
 import type { Context } from '../../engine/context.ts'
 import type { Mesh } from '../../engine/mesh/start.ts'
 import type { AdmissionControl } from '../../engine/networks/admission-control.ts'
@@ -10,7 +9,6 @@ import { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
 import type { Part } from '../../feature.ts'
 import type { DaemonConfig } from '../../tools/config/common-keys.ts'
-import type { NetworkDetail, NetworkView } from './api.ts'
 import { memberRoutes } from './api.ts'
 import { auditRoutes } from './audit/api.ts'
 import { UsedTokens } from './join-file.ts'
@@ -22,6 +20,7 @@ import { membershipApi } from './requests/handlers.ts'
 import { type MembershipParts, networkWith } from './requests/parts.ts'
 import { presentOrFormer } from './requests/replacements.ts'
 import { replacementRoutes, revocationRoutes } from './revocation/api.ts'
+import type { NetworkDetail, NetworkView } from './schemas.ts'
 import {
   contestedWarnings,
   delegationWarnings,

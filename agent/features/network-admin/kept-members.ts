@@ -12,7 +12,7 @@ import { hasLabels } from '../../engine/credentials/issuing/issued-certificates.
 import { peerIdOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { Membership } from '../../engine/credentials/membership.ts'
 import type { Known } from '../../engine/networks/known-members.ts'
-import type { RevocationPlan, RevokeRequest } from './revocation/api.ts'
+import type { RevocationPlan, RevokeRequest } from './revocation/schemas.ts'
 
 type Views = {
   member(membership: Membership, reference: string): Known

@@ -15,7 +15,7 @@ import {
 } from '../../../protocols/membership/policy.ts'
 import { portVerbOf, samplesOf } from '../../../protocols/vpn/ports.ts'
 import { intended } from '../../tools/config/nearest.ts'
-import type { MemberView } from './api.ts'
+import type { MemberView } from './schemas.ts'
 
 /** Members named in one line. */
 const NAMED_MAX = 5

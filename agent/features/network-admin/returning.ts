@@ -5,7 +5,7 @@ import { sameBytes } from '../../../protocols/membership/statement.ts'
 import type { Issuer } from '../../engine/credentials/issuing/issuing.ts'
 import { peerIdOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { Membership } from '../../engine/credentials/membership.ts'
-import type { Returning } from './revocation/api.ts'
+import type { Returning } from './revocation/schemas.ts'
 
 /** A delegate can revoke thousands of invented keys. */
 const LISTED_MAX = 20

@@ -18,7 +18,12 @@ import type { Host } from '../../engine/mesh/host.ts'
 import { type Known, KnownMembers } from '../../engine/networks/known-members.ts'
 import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
 import { intended } from '../../tools/config/nearest.ts'
-import type { ShareMode } from '../nix/api.ts'
+import type { ShareMode } from '../nix/schemas.ts'
+import { policyChange } from './ended-policy.ts'
+import { asCertified } from './kept-members.ts'
+import type { Listed, Variant } from './policy-preview.ts'
+import { type Returner, returnersOf, returningView } from './returning.ts'
+import type { LostLabels, Preview } from './revocation/schemas.ts'
 import type {
   DelegatedRights,
   InvitationView,
@@ -27,12 +32,7 @@ import type {
   OwnMembership,
   Right,
   SignerView,
-} from './api.ts'
-import { policyChange } from './ended-policy.ts'
-import { asCertified } from './kept-members.ts'
-import type { Listed, Variant } from './policy-preview.ts'
-import { type Returner, returnersOf, returningView } from './returning.ts'
-import type { LostLabels, Preview } from './revocation/api.ts'
+} from './schemas.ts'
 import { lapseOf } from './standing.ts'
 import { iso } from './times.ts'
 

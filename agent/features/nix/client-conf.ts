@@ -1,5 +1,5 @@
 /** The nix.conf(5) lines that point Nix at the agent. Pure, so the command line can build them itself rather than trust the agent's. */
-import type { NixConfView } from './api.ts'
+import type { NixConfView } from './schemas.ts'
 
 /** Takes the binary cache's URL and the agent's public key (`name:base64`). */
 export function nixConf(url: string, publicKey: string): NixConfView {

@@ -5,8 +5,8 @@
  */
 import { PODMAN_CONF } from '../../tools/config/paths.ts'
 import { seemsToHaveToken } from '../../tools/config/url-token.ts'
-import type { MirroredRegistry, OciConf } from './api.ts'
 import { registryPrefix } from './keys.ts'
+import type { MirroredRegistry, OciConf } from './schemas.ts'
 
 type ClientConf = Pick<OciConf, 'files' | 'next'>
 

@@ -10,6 +10,12 @@ import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
 import { peerIdOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
 import type { Loopback } from '../../tools/http/loopback.ts'
+import { ociConf } from './client-conf.ts'
+import { type OciDigest, parseDigest, parsePath, parseTag, type RepositoryPath, type Tag } from './names.ts'
+import type { Registry } from './registry.ts'
+import { ManifestWalk } from './repositories/manifest-walk.ts'
+import { descriptorOf } from './repositories/referrers.ts'
+import type { RepositoryName } from './repositories/repositories.ts'
 import type {
   ImageDetail,
   ImageForgotten,
@@ -20,13 +26,7 @@ import type {
   ImageSignature,
   ImageView,
   OciConf,
-} from './api.ts'
-import { ociConf } from './client-conf.ts'
-import { type OciDigest, parseDigest, parsePath, parseTag, type RepositoryPath, type Tag } from './names.ts'
-import type { Registry } from './registry.ts'
-import { ManifestWalk } from './repositories/manifest-walk.ts'
-import { descriptorOf } from './repositories/referrers.ts'
-import type { RepositoryName } from './repositories/repositories.ts'
+} from './schemas.ts'
 import type { ImageTag, ListedTag } from './tags/image-tags.ts'
 import {
   type FoundSignature,

@@ -4,7 +4,7 @@ import { printable } from '../../base/printable.ts'
 import type { CommandLine } from '../../tools/cli/command-line.ts'
 import { count, readCount, showDuration, showMs } from '../../tools/cli/measures.ts'
 import { table } from '../../tools/cli/table.ts'
-import type { PeerView, PingResult } from './api.ts'
+import type { PeerView, PingResult } from './schemas.ts'
 
 const PINGS_DEFAULT = 3
 /** A forgotten command must end eventually. */

@@ -3,7 +3,7 @@
 import type { BootstrapView } from '../../engine/mesh/peering/bootstraps.ts'
 import type { Check, Warning } from '../../tools/api/schemas.ts'
 import { count } from '../../tools/cli/measures.ts'
-import type { PeerView } from './api.ts'
+import type { PeerView } from './schemas.ts'
 
 /** Having no peers is normal this soon after the start. */
 const ALONE_SECONDS_MIN = 15

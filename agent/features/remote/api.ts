@@ -2,36 +2,26 @@
 import { z } from 'zod'
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
 import { type Route, route, type SocketCall } from '../../tools/api/route.ts'
-import { networkRef, ref, time } from '../../tools/api/schemas.ts'
-import { type ConfinedStatus, confinedStatus } from '../status/api.ts'
-
-const target = z.object({
-  peerId: z.string(),
-  name: z.string(),
-  /** The id of the network through which to reach it. */
-  network: z.string(),
-  /** It is this node. */
-  own: z.boolean(),
-})
-export type Target = z.infer<typeof target>
+import { networkRef, ref } from '../../tools/api/schemas.ts'
+import { type ConfinedStatus, confinedStatus } from '../status/schemas.ts'
+import {
+  may,
+  type NewToken,
+  newToken,
+  type Target,
+  type TokenList,
+  type TokenView,
+  target,
+  token,
+  tokenList,
+} from './schemas.ts'
 
 const carryRequest = z.strictObject({ peer: ref, network: networkRef })
 export type Carried = SocketCall<z.infer<typeof carryRequest>, never, never>
-
-const may = z.enum(['read', 'admin'])
 const tokenRequest = z.strictObject({
   name: z.string().regex(NAME_PATTERN, 'is not a valid name: a-z, 0-9 and -, at most 63'),
   may,
 })
-const token = z.object({ accessToken: z.string(), name: z.string(), may, created: time })
-export type TokenView = z.infer<typeof token>
-
-/** null if the endpoint is off. `pin` is null if it has the owner's certificate. */
-const endpoint = z.object({ url: z.string(), pin: z.string().nullable() }).nullable()
-const tokenList = z.object({ tokens: z.array(token), endpoint })
-export type TokenList = z.infer<typeof tokenList>
-const newToken = token.extend({ secretKey: z.string(), endpoint })
-export type NewToken = z.infer<typeof newToken>
 
 type RemoteApi = {
   find(member: string): Target

@@ -4,8 +4,9 @@ import { onAbort, withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
 import { findInNetworks } from '../../engine/networks/member-named.ts'
 import { choiceOf, type RunningNetworks } from '../../engine/networks/running-networks.ts'
-import type { Carried, Target } from './api.ts'
+import type { Carried } from './api.ts'
 import { connectionOn } from './member-connection.ts'
+import type { Target } from './schemas.ts'
 
 /** Enough to dial through a relay. */
 const OPEN_MS_MAX = 20_000

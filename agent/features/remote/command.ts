@@ -4,7 +4,7 @@ import { printable } from '../../base/printable.ts'
 import type { CommandLine } from '../../tools/cli/command-line.ts'
 import { matching, validated } from '../../tools/cli/reply-form.ts'
 import { table } from '../../tools/cli/table.ts'
-import type { NewToken, TokenList, TokenView } from './api.ts'
+import type { NewToken, TokenList, TokenView } from './schemas.ts'
 
 const ENDPOINT_OFF =
   'The HTTPS endpoint is off. Set endpoint = "0.0.0.0:7443" in the configuration, and restart the agent.'

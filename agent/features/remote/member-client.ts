@@ -1,7 +1,7 @@
 /** The command line's side of `--on`: each HTTP connection is a WebSocket to the local agent, which carries it to the member. */
 import { Duplex } from 'node:stream'
 import { Client, type Conversation } from '../../tools/api/client.ts'
-import type { Target } from './api.ts'
+import type { Target } from './schemas.ts'
 
 /** Resolves the name once, so that all requests of a command reach the same key. */
 export async function memberClient(local: Client, member: string): Promise<Client> {

@@ -5,7 +5,7 @@ import { withTimeout } from '../../base/abort.ts'
 import { AgentError } from '../../base/error.ts'
 import { parseJson } from '../../base/parse-json.ts'
 import { Client } from '../../tools/api/client.ts'
-import { type ConfinedStatus, confinedStatus } from '../status/api.ts'
+import { type ConfinedStatus, confinedStatus } from '../status/schemas.ts'
 import { connectTo, type Networks } from './carrier.ts'
 
 /** Room for a few hundred peers and services. */

@@ -5,7 +5,7 @@
 import { randomBytes } from 'node:crypto'
 import { AgentError, reasonOf } from '../../base/error.ts'
 import { type Database, durably, migrate, transaction } from '../../engine/state/database.ts'
-import type { TokenView } from './api.ts'
+import type { TokenView } from './schemas.ts'
 
 const TOKENS_MAX = 64
 /** Per token: a hundred requests a second, for as long as a signature is valid. */

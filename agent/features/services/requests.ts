@@ -10,6 +10,12 @@ import type { RunningNetworks, Spelled } from '../../engine/networks/running-net
 import { userName } from '../../linux/account-files.ts'
 import { acceptingOnLoopback } from '../../linux/sockets/bound-sockets.ts'
 import { intended } from '../../tools/config/nearest.ts'
+import { parseServiceName, serviceName } from './internal-names.ts'
+import { checkText } from './offers/health.ts'
+import { takenNameRefusal, takesName } from './offers/member-names.ts'
+import type { Offer } from './offers/offers.ts'
+import { metadataReason } from './offers/own-ports.ts'
+import { offeringOf, type Routed, type Router } from './router.ts'
 import type {
   AddServiceRequest,
   ConnectionList,
@@ -24,14 +30,7 @@ import type {
   ServiceView,
   TraceResult,
   TraceStep,
-} from './api.ts'
-import { parseServiceName, serviceName } from './internal-names.ts'
-import { checkText } from './offers/health.ts'
-import { takenNameRefusal, takesName } from './offers/member-names.ts'
-import type { Offer } from './offers/offers.ts'
-import { metadataReason } from './offers/own-ports.ts'
-import type { Routed, Router } from './router.ts'
-import { offeringOf } from './router.ts'
+} from './schemas.ts'
 import { type Instance, preferAllowed, type Resolved, showState } from './services.ts'
 import { forwardUntil } from './tunnels/forwards.ts'
 

@@ -10,10 +10,10 @@ import { connectedName } from '../../tools/cli/peer-name.ts'
 import { fields, shorten, wrap } from '../../tools/cli/table.ts'
 import type { Style, Terminal } from '../../tools/cli/terminal.ts'
 import { type Ending, endingOf, endingText } from '../network-admin/commands/lifetime.ts'
-import type { PeerView } from '../peers/api.ts'
 import { shortAddress } from '../peers/command.ts'
+import type { PeerView } from '../peers/schemas.ts'
 import { showState } from '../services/services.ts'
-import type { ConfinedStatus, Health, Status, Trouble } from './api.ts'
+import type { ConfinedStatus, Health, Status, Trouble } from './schemas.ts'
 
 /** More names than this fill the line; `agent peers` has them all. */
 const PEERS_SHOWN_MAX = 4

@@ -1,22 +1,20 @@
 /** `agent status`: one overview of the main features, and the warnings of all. */
 
-import type { MetricTable } from '../../base/metric.ts'
-import { gauge, meter } from '../../base/metric.ts'
+import { gauge, type MetricTable, meter } from '../../base/metric.ts'
 import { VERSION } from '../../base/version.ts'
 import type { Context } from '../../engine/context.ts'
 import type { Host } from '../../engine/mesh/host.ts'
 import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
-import type { Part } from '../../feature.ts'
-import { reportsOf } from '../../feature.ts'
+import { type Part, reportsOf } from '../../feature.ts'
 import { summaryOf } from '../../system/systemd/supervision.ts'
 import { type Caller, sees } from '../../tools/api/caller.ts'
 import type { DaemonConfig } from '../../tools/config/common-keys.ts'
 import { healthOf, ranked } from '../../tools/health/trouble.ts'
 import type { Loopback } from '../../tools/http/loopback.ts'
 import { shownTo } from '../services/api.ts'
-import type { ConfinedStatus, Health, Status, Trouble } from './api.ts'
 import { statusRoutes } from './api.ts'
 import { firstStep, memberTroubles, rootKeyNotices } from './members.ts'
+import type { ConfinedStatus, Health, Status, Trouble } from './schemas.ts'
 
 type StatusDeps = {
   host: Pick<Host, 'peerId' | 'addresses' | 'connected'>

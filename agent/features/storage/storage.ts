@@ -27,7 +27,7 @@ import type {
   GcResult,
   PinList,
   PinView,
-} from './api.ts'
+} from './schemas.ts'
 
 const DIGEST_PATTERN = /^[0-9a-f]{64}$/
 /** Freed blobs listed in the result. */

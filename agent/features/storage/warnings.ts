@@ -4,7 +4,7 @@ import type { Liar } from '../../engine/content/fetch/lies.ts'
 import { sizeText } from '../../engine/state/disk.ts'
 import type { Check, Warning } from '../../tools/api/schemas.ts'
 import { count } from '../../tools/cli/measures.ts'
-import type { PinView } from './api.ts'
+import type { PinView } from './schemas.ts'
 
 /** Older events say nothing about the node's current state. */
 const RECENT_MS_MAX = 60 * 60_000

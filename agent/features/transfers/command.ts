@@ -6,7 +6,7 @@ import { showShortDuration, showSize } from '../../tools/cli/measures.ts'
 import { peerName } from '../../tools/cli/peer-name.ts'
 import { progressBar } from '../../tools/cli/progress.ts'
 import { type Column, shorten, table } from '../../tools/cli/table.ts'
-import type { Transfer, TransferAction, TransferList } from './api.ts'
+import type { Transfer, TransferAction, TransferList } from './schemas.ts'
 
 const BAR_WIDTH = 10
 

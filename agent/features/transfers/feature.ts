@@ -10,7 +10,8 @@ import { OPEN_NETWORK_NAME } from '../../engine/networks/admission-control.ts'
 import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
 import type { Part } from '../../feature.ts'
 import type { Caller } from '../../tools/api/caller.ts'
-import { type Transfer, type TransferAction, transferRoutes } from './api.ts'
+import { transferRoutes } from './api.ts'
+import type { Transfer, TransferAction } from './schemas.ts'
 
 /** The list of a folder with a few hundred files. */
 const LOOK_UP_BYTES_MAX = 64 * 1024

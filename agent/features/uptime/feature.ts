@@ -10,9 +10,10 @@ import type { Part } from '../../feature.ts'
 import type { Caller } from '../../tools/api/caller.ts'
 import type { Router } from '../services/router.ts'
 import { isUsable } from '../services/services.ts'
-import { type Uptime, uptimeRoutes } from './api.ts'
+import { uptimeRoutes } from './api.ts'
 import { History, type Saved, type Seen, slotOf } from './history.ts'
 import { type Observed, Outages } from './outages.ts'
+import type { Uptime } from './schemas.ts'
 
 const SAMPLE_MS = 60_000
 /** Changes are sampled together after this long, however many the members cause. */

@@ -2,7 +2,7 @@
  * A day of history in rings of half-hour slots. A slot knows which half hour it is for, and is replaced only when its place is needed, so a
  * clock that jumps and comes back costs one slot. Durations come from the monotonic clock.
  */
-import type { Uptime } from './api.ts'
+import type { Uptime } from './schemas.ts'
 
 export const SLOT_MS = 30 * 60_000
 const SLOTS = 48

@@ -26,8 +26,8 @@ import { SocketPlace } from '../../tools/api/socket-place.ts'
 import { readCount, showSize } from '../../tools/cli/measures.ts'
 import { driverSocket } from '../../tools/config/paths.ts'
 import { size } from '../../tools/config/values.ts'
-import type { VolumeView } from './api.ts'
 import type { VolumeSites } from './feature.ts'
+import type { VolumeView } from './schemas.ts'
 import type { Volumes } from './volumes.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')

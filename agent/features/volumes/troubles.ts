@@ -2,8 +2,8 @@
 import { adviceIn } from '../../base/advice.ts'
 import { lapseOf } from '../../engine/networks/lapse.ts'
 import type { Reported } from '../../tools/health/trouble.ts'
-import type { VolumeView } from './api.ts'
 import type { Volume } from './catalog.ts'
+import type { VolumeView } from './schemas.ts'
 import { itemsOf, STATUS_ITEMS_MAX, warningsAbout } from './views.ts'
 import type { Volumes } from './volumes.ts'
 

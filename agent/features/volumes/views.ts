@@ -3,12 +3,12 @@
 import { type Snapshot, writerOf } from '../../../protocols/volume/volume.ts'
 import { adviceIn } from '../../base/advice.ts'
 import type { Warning } from '../../tools/api/schemas.ts'
-import type { VolumeView } from './api.ts'
 import type { Holder, Volume } from './catalog.ts'
 import { showTime } from './commands/moment.ts'
 import { holdersOf } from './copies.ts'
 import { choiceAbout, doubtAbout } from './doubt.ts'
 import type { Peers } from './peers.ts'
+import type { VolumeView } from './schemas.ts'
 
 /** btrfs keeps about a tenth for itself. */
 const NEARLY_FULL = 0.8

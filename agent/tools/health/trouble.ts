@@ -4,7 +4,7 @@
  */
 
 import { FAILURES } from '../../features/doctor/failures.ts'
-import type { Health, Trouble } from '../../features/status/api.ts'
+import type { Health, Trouble } from '../../features/status/schemas.ts'
 import type { Warning } from '../api/schemas.ts'
 
 /** Shown of one code in one network, since members decide how many there are. */

@@ -15,7 +15,7 @@ import {
 import { type AddressInfo, createServer, type Server } from 'node:net'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
-import type { InstanceList } from '../../../agent/features/apps/api.ts'
+import type { InstanceList } from '../../../agent/features/apps/schemas.ts'
 import { freePort, run, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'
 import { pushBusybox } from '../../support/podman.ts'

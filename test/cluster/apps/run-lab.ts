@@ -1,7 +1,7 @@
 /** Three members of `home` for tests of apps: `nas` and `pi` have a real rootless Podman, and `laptop` has the image `team/app:1`. */
 import { get } from 'node:http'
-import type { InstanceList, InstanceView } from '../../../agent/features/apps/api.ts'
-import type { ForwardEvent } from '../../../agent/features/services/api.ts'
+import type { InstanceList, InstanceView } from '../../../agent/features/apps/schemas.ts'
+import type { ForwardEvent } from '../../../agent/features/services/schemas.ts'
 import { freePort, type RealAgent, until } from '../../support/agents.ts'
 import { pushBusybox, TestPodman } from '../../support/podman.ts'
 import { soon } from '../../support/waiting.ts'

@@ -22,7 +22,12 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { Providers } from '../../../agent/engine/mesh/peering/providers.ts'
-import type { ArtifactDetail, FetchResult, PublishResult, SearchResult } from '../../../agent/features/artifacts/api.ts'
+import type {
+  ArtifactDetail,
+  FetchResult,
+  PublishResult,
+  SearchResult,
+} from '../../../agent/features/artifacts/schemas.ts'
 import { fileCid, manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { encodeTree } from '../../../protocols/artifact/tree.ts'
 import { Bundle, RealAgent, run, until } from '../../support/agents.ts'

@@ -5,9 +5,14 @@ import { once } from 'node:events'
 import * as fs from 'node:fs'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
-import type { FetchedArtifact, History, PublishResult, SearchResult } from '../../../agent/features/artifacts/api.ts'
-import type { FolderResult } from '../../../agent/features/artifacts/folders/api.ts'
 import { Notes } from '../../../agent/features/artifacts/folders/commands/notes.ts'
+import type { FolderResult } from '../../../agent/features/artifacts/folders/schemas.ts'
+import type {
+  FetchedArtifact,
+  History,
+  PublishResult,
+  SearchResult,
+} from '../../../agent/features/artifacts/schemas.ts'
 import { layoutNar } from '../../../protocols/nar/write.ts'
 import { run as type } from '../../agent/tools/cli/capture.ts'
 import { type RealAgent, run, until } from '../../support/agents.ts'

@@ -6,7 +6,7 @@ import { join } from 'node:path'
 import { CID } from 'multiformats/cid'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { loadNodeKey } from '../../../agent/engine/credentials/keys/node-key.ts'
-import type { SearchResult } from '../../../agent/features/artifacts/api.ts'
+import type { SearchResult } from '../../../agent/features/artifacts/schemas.ts'
 import { encodeNix32 } from '../../../agent/features/nix/formats/nix32.ts'
 import { CacheKey } from '../../../agent/features/nix/formats/signing.ts'
 import {

@@ -2,8 +2,8 @@
 import * as fs from 'node:fs'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import type { History } from '../../../agent/features/artifacts/api.ts'
-import type { FolderResult } from '../../../agent/features/artifacts/folders/api.ts'
+import type { FolderResult } from '../../../agent/features/artifacts/folders/schemas.ts'
+import type { History } from '../../../agent/features/artifacts/schemas.ts'
 import { type RealAgent, until } from '../../support/agents.ts'
 import { allSee, filesWith, invite, joinWith, Lab, refuses, says } from '../members.ts'
 

@@ -4,7 +4,7 @@
 import { createReadStream, readdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { PublishResult } from '../../../agent/features/artifacts/api.ts'
+import type { PublishResult } from '../../../agent/features/artifacts/schemas.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
 import { Bundle, RealAgent, until } from '../../support/agents.ts'
 

@@ -11,8 +11,8 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
-import type { FetchEvent, PublishResult } from '../../../agent/features/artifacts/api.ts'
-import type { ConfigView } from '../../../agent/features/daemon/api.ts'
+import type { FetchEvent, PublishResult } from '../../../agent/features/artifacts/schemas.ts'
+import type { ConfigView } from '../../../agent/features/daemon/schemas.ts'
 import {
   type AgentOptions,
   Bundle,

@@ -7,7 +7,7 @@ import { chmodSync, chownSync, mkdirSync, mkdtempSync, readFileSync, rmSync, sta
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
-import type { PublishResult, SearchResult } from '../../../agent/features/artifacts/api.ts'
+import type { PublishResult, SearchResult } from '../../../agent/features/artifacts/schemas.ts'
 import { type AgentOptions, Bundle, RealAgent, run, until } from '../../support/agents.ts'
 import { has, needs } from '../../support/needs.ts'
 import { Network } from '../../support/network.ts'

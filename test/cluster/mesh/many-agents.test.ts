@@ -6,7 +6,7 @@
  */
 import { loadavg } from 'node:os'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { SearchResult } from '../../../agent/features/artifacts/api.ts'
+import type { SearchResult } from '../../../agent/features/artifacts/schemas.ts'
 import { type AgentOptions, Bundle, fairClock, freePort, IS_FULL_SIZE, RealAgent, until } from '../../support/agents.ts'
 import { soon } from '../../support/waiting.ts'
 

@@ -6,8 +6,8 @@
  */
 import { isDeepStrictEqual } from 'node:util'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { MemberView, NetworkDetail } from '../../../agent/features/network-admin/api.ts'
-import type { Explanation } from '../../../agent/features/network-admin/policy/api.ts'
+import type { Explanation } from '../../../agent/features/network-admin/policy/schemas.ts'
+import type { MemberView, NetworkDetail } from '../../../agent/features/network-admin/schemas.ts'
 import { type RealAgent, until } from '../../support/agents.ts'
 import {
   allSee,

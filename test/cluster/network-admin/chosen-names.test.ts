@@ -1,7 +1,7 @@
 /** A guest takes the name `db` at a delegate and stays out of sight until a policy grants something to that name. */
 import { writeFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
-import type { NetworkDetail } from '../../../agent/features/network-admin/api.ts'
+import type { NetworkDetail } from '../../../agent/features/network-admin/schemas.ts'
 import { run } from '../../agent/tools/cli/capture.ts'
 import { until } from '../../support/agents.ts'
 import { invite, joinWith, Lab, refuses, says } from '../members.ts'

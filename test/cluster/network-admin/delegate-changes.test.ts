@@ -1,6 +1,6 @@
 /** A delegate replaces a revoked machine and sets the policy, and then loses its rights. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import type { InviteResult } from '../../../agent/features/network-admin/api.ts'
+import type { InviteResult } from '../../../agent/features/network-admin/schemas.ts'
 import { run } from '../../agent/tools/cli/capture.ts'
 import type { RealAgent } from '../../support/agents.ts'
 import { Lab, SOON_MS_MAX } from '../members.ts'

@@ -5,7 +5,7 @@
 import { createConnection, createServer, type Socket } from 'node:net'
 import { multiaddr } from '@multiformats/multiaddr'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
-import type { InvitationView, InviteResult, NetworkDetail } from '../../../agent/features/network-admin/api.ts'
+import type { InvitationView, InviteResult, NetworkDetail } from '../../../agent/features/network-admin/schemas.ts'
 import { INVITER_MS } from '../../../agent/features/network-admin/warnings.ts'
 import { NETWORKS_MAX } from '../../../protocols/hello/limits.ts'
 import { decodeToken, encodeToken, type Token } from '../../../protocols/membership/token.ts'

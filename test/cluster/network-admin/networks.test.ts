@@ -7,9 +7,9 @@ import { join } from 'node:path'
 import { base32 } from 'multiformats/bases/base32'
 import { CID } from 'multiformats/cid'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { SearchResult } from '../../../agent/features/artifacts/api.ts'
-import type { InviteResult, NetworkDetail } from '../../../agent/features/network-admin/api.ts'
-import type { ServiceList } from '../../../agent/features/services/api.ts'
+import type { SearchResult } from '../../../agent/features/artifacts/schemas.ts'
+import type { InviteResult, NetworkDetail } from '../../../agent/features/network-admin/schemas.ts'
+import type { ServiceList } from '../../../agent/features/services/schemas.ts'
 import { type RealAgent, until } from '../../support/agents.ts'
 import {
   allSee,

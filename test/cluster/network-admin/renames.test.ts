@@ -1,7 +1,7 @@
 /** A machine is renamed while it is off, its name goes to another, and it returns while the root key is away. */
 
 import { expect, it } from 'vitest'
-import type { MemberList } from '../../../agent/features/network-admin/api.ts'
+import type { MemberList } from '../../../agent/features/network-admin/schemas.ts'
 import { until } from '../../support/agents.ts'
 import { allSee, invite, joinWith, Lab, refuses, says } from '../members.ts'
 

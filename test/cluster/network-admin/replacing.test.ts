@@ -2,7 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { PolicyView } from '../../../agent/features/network-admin/policy/api.ts'
+import type { PolicyView } from '../../../agent/features/network-admin/policy/schemas.ts'
 import type { RealAgent } from '../../support/agents.ts'
 import { copy, imageAt, writeImage } from '../../support/images.ts'
 import { needs } from '../../support/needs.ts'

@@ -1,7 +1,7 @@
 /** A delegate that joined after a member was revoked still does not give that member's name to whoever asks. */
 import { DatabaseSync } from 'node:sqlite'
 import { expect, it } from 'vitest'
-import type { NetworkDetail } from '../../../agent/features/network-admin/api.ts'
+import type { NetworkDetail } from '../../../agent/features/network-admin/schemas.ts'
 import { until } from '../../support/agents.ts'
 import { invite, joinWith, Lab, says } from '../members.ts'
 

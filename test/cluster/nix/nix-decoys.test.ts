@@ -1,6 +1,6 @@
 /** Anybody can claim to have a well-known store path. A member's agent does not tell such a stranger what its Nix is looking for. */
 import { expect, test } from 'vitest'
-import type { SearchResult } from '../../../agent/features/artifacts/api.ts'
+import type { SearchResult } from '../../../agent/features/artifacts/schemas.ts'
 import { CACHE_NIXOS_ORG } from '../../../agent/features/nix/keys.ts'
 import { manifestCid, pathPrefix } from '../../../protocols/artifact/artifact.ts'
 import { RealAgent, until } from '../../support/agents.ts'

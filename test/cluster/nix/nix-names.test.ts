@@ -2,7 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { ArtifactDetail, PublishResult } from '../../../agent/features/artifacts/api.ts'
+import type { ArtifactDetail, PublishResult } from '../../../agent/features/artifacts/schemas.ts'
 import { run } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'
 import { openRunLab, type RunLab } from '../apps/run-lab.ts'

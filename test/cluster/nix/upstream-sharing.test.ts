@@ -1,6 +1,6 @@
 /** A second network gets no say over upstream content, and the agent reports what that changes. */
 import { expect, it } from 'vitest'
-import type { DoctorResult } from '../../../agent/features/doctor/api.ts'
+import type { DoctorResult } from '../../../agent/features/doctor/schemas.ts'
 import { Lab, says } from '../members.ts'
 
 it('names the upstreams that no network shares', async () => {

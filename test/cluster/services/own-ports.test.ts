@@ -3,7 +3,7 @@ import { Resolver } from 'node:dns/promises'
 import { once } from 'node:events'
 import { connect } from 'node:net'
 import { expect, test } from 'vitest'
-import type { DnsConfView } from '../../../agent/features/services/names/api.ts'
+import type { DnsConfView } from '../../../agent/features/services/names/schemas.ts'
 import { socketsOf } from '../../../agent/linux/sockets/bound-sockets.ts'
 import { freePort, RealAgent, until } from '../../support/agents.ts'
 

@@ -6,9 +6,14 @@ import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { connect, type Socket } from 'node:net'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
-import type { AuditEntry } from '../../../agent/features/network-admin/audit/api.ts'
-import type { ConnectionList, ForwardEvent, ServiceDetail, TraceResult } from '../../../agent/features/services/api.ts'
-import type { Status } from '../../../agent/features/status/api.ts'
+import type { AuditEntry } from '../../../agent/features/network-admin/audit/schemas.ts'
+import type {
+  ConnectionList,
+  ForwardEvent,
+  ServiceDetail,
+  TraceResult,
+} from '../../../agent/features/services/schemas.ts'
+import type { Status } from '../../../agent/features/status/schemas.ts'
 import { freePort, type RealAgent, run, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'
 import { stopwatch } from '../../support/waiting.ts'

@@ -1,8 +1,8 @@
 /** Pins in a closed network: several names for the same content, versions, and content that is no longer published. */
 import { mkdirSync, readFileSync, utimesSync, writeFileSync } from 'node:fs'
 import { afterAll, beforeAll, expect, it, vi } from 'vitest'
-import type { PublishResult, SearchResult } from '../../../agent/features/artifacts/api.ts'
-import type { PinList } from '../../../agent/features/storage/api.ts'
+import type { PublishResult, SearchResult } from '../../../agent/features/artifacts/schemas.ts'
+import type { PinList } from '../../../agent/features/storage/schemas.ts'
 import { type RealAgent, until } from '../../support/agents.ts'
 import { allSee, invite, joinWith, Lab, refuses, says } from '../members.ts'
 

@@ -1,7 +1,7 @@
 /** Three machines on the default policy, managed without a policy file. */
 import { execFileSync } from 'node:child_process'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { InviteResult } from '../../../agent/features/network-admin/api.ts'
+import type { InviteResult } from '../../../agent/features/network-admin/schemas.ts'
 import { run } from '../../agent/tools/cli/capture.ts'
 import { freePort, type RealAgent } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'

@@ -5,9 +5,9 @@
  */
 import { rmSync } from 'node:fs'
 import { afterAll, assert, beforeAll, describe, expect, it } from 'vitest'
-import type { SearchResult } from '../../../agent/features/artifacts/api.ts'
-import type { NixConfView } from '../../../agent/features/nix/api.ts'
-import type { ContentList } from '../../../agent/features/storage/api.ts'
+import type { SearchResult } from '../../../agent/features/artifacts/schemas.ts'
+import type { NixConfView } from '../../../agent/features/nix/schemas.ts'
+import type { ContentList } from '../../../agent/features/storage/schemas.ts'
 import { StaticCache } from '../../../bench/support/static-cache.ts'
 import { type RealAgent, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'

@@ -1,7 +1,7 @@
 /** A compose project as one unit, with real Podmans and replicated volumes: rollback, move, drain, failover and recovery by hand. */
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { InstanceList } from '../../../agent/features/apps/api.ts'
+import type { InstanceList } from '../../../agent/features/apps/schemas.ts'
 import { allSee, refuses, says } from '../../cluster/members.ts'
 import { needs } from '../../support/needs.ts'
 import { pushBusybox } from '../../support/podman.ts'

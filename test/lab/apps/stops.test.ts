@@ -1,6 +1,6 @@
 /** What a database loses when its machine stops, on machines that boot. `npm run soak -- stops` measures the same over more rounds. */
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { VolumeView } from '../../../agent/features/volumes/api.ts'
+import type { VolumeView } from '../../../agent/features/volumes/schemas.ts'
 import { type DatabaseLab, fillDisk, openDatabaseLab, Writer } from '../../machines/database-lab.ts'
 import { needs } from '../../support/needs.ts'
 

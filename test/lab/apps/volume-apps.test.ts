@@ -1,8 +1,8 @@
 /** Replicated volumes under apps and under Podman's own commands, with real Podmans and root helpers. Failover is in test/soak/moves.ts. */
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { DeployEvent } from '../../../agent/features/apps/api.ts'
-import type { VolumeSetEvent } from '../../../agent/features/apps/volumes/api.ts'
+import type { DeployEvent } from '../../../agent/features/apps/schemas.ts'
+import type { VolumeSetEvent } from '../../../agent/features/apps/volumes/schemas.ts'
 import { instancesOf, whenInstances } from '../../cluster/apps/run-lab.ts'
 import { allSee, refuses, says } from '../../cluster/members.ts'
 import { until } from '../../support/agents.ts'

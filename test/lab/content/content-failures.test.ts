@@ -5,7 +5,7 @@
  */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { OPEN_NETWORK_ID } from '../../../agent/engine/content/publication-key.ts'
-import type { Status } from '../../../agent/features/status/api.ts'
+import type { Status } from '../../../agent/features/status/schemas.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import type { PieceHolder } from '../../../protocols/pieces/exchange.ts'
 import { signList } from '../../../protocols/pieces/list-statement.ts'

@@ -1,6 +1,6 @@
 /** The commands that `agent doctor` suggests on a new machine work as typed, and do what they promise. */
 import { expect, it } from 'vitest'
-import type { DoctorResult } from '../../../agent/features/doctor/api.ts'
+import type { DoctorResult } from '../../../agent/features/doctor/schemas.ts'
 import { IS_BOOTED, Kind } from '../../machines/booted-box.ts'
 import { Bundle, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'

@@ -3,7 +3,7 @@
  * clock that is wrong. Needs root, iproute2 and nftables.
  */
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
-import type { SearchResult } from '../../../agent/features/artifacts/api.ts'
+import type { SearchResult } from '../../../agent/features/artifacts/schemas.ts'
 import { type AgentOptions, Bundle, RealAgent, until } from '../../support/agents.ts'
 import { makeLan } from '../../support/lan.ts'
 import { needs } from '../../support/needs.ts'

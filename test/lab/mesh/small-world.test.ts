@@ -3,8 +3,8 @@
  * that knows IPv6 only. Agents as they are shipped; all in one closed network, with the open one off.
  */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import type { PeerView } from '../../../agent/features/peers/api.ts'
-import type { Status } from '../../../agent/features/status/api.ts'
+import type { PeerView } from '../../../agent/features/peers/schemas.ts'
+import type { Status } from '../../../agent/features/status/schemas.ts'
 import { invite, joinWith, Lab, SOON_MS_MAX, says } from '../../cluster/members.ts'
 import { type RealAgent, run, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'

@@ -12,17 +12,17 @@ import { CID } from 'multiformats/cid'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { readKeyFile } from '../../../agent/engine/credentials/keys/key-file.ts'
 import { ephemeralNodeKey, loadNodeKey } from '../../../agent/engine/credentials/keys/node-key.ts'
-import type { PublishResult, SearchResult } from '../../../agent/features/artifacts/api.ts'
+import type { PublishResult, SearchResult } from '../../../agent/features/artifacts/schemas.ts'
+import type { AuditEntry } from '../../../agent/features/network-admin/audit/schemas.ts'
+import type { PolicyView } from '../../../agent/features/network-admin/policy/schemas.ts'
+import type { RevokeResult } from '../../../agent/features/network-admin/revocation/schemas.ts'
 import type {
   InvitationList,
   LabelResult,
   MemberList,
   MemberView,
   NetworkDetail,
-} from '../../../agent/features/network-admin/api.ts'
-import type { AuditEntry } from '../../../agent/features/network-admin/audit/api.ts'
-import type { PolicyView } from '../../../agent/features/network-admin/policy/api.ts'
-import type { RevokeResult } from '../../../agent/features/network-admin/revocation/api.ts'
+} from '../../../agent/features/network-admin/schemas.ts'
 import { blobOf } from '../../../protocols/artifact/artifact.ts'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import {

@@ -3,7 +3,7 @@
  * paths. What one agent publishes another finds by search and its Nix realises, into a store of its own.
  */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import type { ArtifactDetail, ArtifactView, SearchResult } from '../../../agent/features/artifacts/api.ts'
+import type { ArtifactDetail, ArtifactView, SearchResult } from '../../../agent/features/artifacts/schemas.ts'
 import { Bundle, endedChildrenSeconds, fairClock, RealAgent, run, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'
 import { Network, takeFrom, trust } from '../../support/network.ts'

@@ -3,7 +3,7 @@
  * command say who told it and what it was, and with an honest peer beside the liar the same command succeeds.
  */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import type { SearchResult } from '../../../agent/features/artifacts/api.ts'
+import type { SearchResult } from '../../../agent/features/artifacts/schemas.ts'
 import type { PieceHolder } from '../../../protocols/pieces/exchange.ts'
 import { Bundle, type RealAgent, until } from '../../support/agents.ts'
 import { altered, EvilPeer, hanging, holderOfBytes } from '../../support/evil-peer.ts'

@@ -4,8 +4,8 @@
  */
 import { basename, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import type { SearchResult } from '../../../agent/features/artifacts/api.ts'
-import type { NixConfView } from '../../../agent/features/nix/api.ts'
+import type { SearchResult } from '../../../agent/features/artifacts/schemas.ts'
+import type { NixConfView } from '../../../agent/features/nix/schemas.ts'
 import { invite, joinWith, Lab, says } from '../../cluster/members.ts'
 import { type RealAgent, run, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'

@@ -5,7 +5,7 @@
 import { execFileSync } from 'node:child_process'
 import { basename } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import type { ArtifactDetail, SearchResult } from '../../../agent/features/artifacts/api.ts'
+import type { ArtifactDetail, SearchResult } from '../../../agent/features/artifacts/schemas.ts'
 import { invite, joinWith, Lab, refuses, says } from '../../cluster/members.ts'
 import { type RealAgent, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'

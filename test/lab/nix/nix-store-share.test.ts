@@ -3,8 +3,8 @@
  * know. Real agents, real Nix, one Nix store on the machine that each agent sees as its own.
  */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import type { NetworkDetail } from '../../../agent/features/network-admin/api.ts'
-import type { ShareView } from '../../../agent/features/nix/api.ts'
+import type { NetworkDetail } from '../../../agent/features/network-admin/schemas.ts'
+import type { ShareView } from '../../../agent/features/nix/schemas.ts'
 import { invite, joinWith, Lab, refuses, says } from '../../cluster/members.ts'
 import { type RealAgent, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'

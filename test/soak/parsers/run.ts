@@ -47,7 +47,7 @@ export type SoakOptions = {
   progress?: (done: number) => void
 }
 
-export type Tally = {
+type Tally = {
   readonly name: string
   taken: number
   refused: number

@@ -7,8 +7,8 @@ import { AgentError } from '../../../base/error.ts'
 import { tarEnd, tarFile } from '../../../base/tar.ts'
 import { exportedConfig } from '../podman/image-config.ts'
 import type { Podman } from '../podman/podman.ts'
-import type { BuildRequest } from './api.ts'
 import { originOf } from './containerfile.ts'
+import type { BuildRequest } from './schemas.ts'
 
 const DOCKER = 'application/vnd.docker'
 const MANIFEST = `${DOCKER}.distribution.manifest.v2+json`

@@ -6,7 +6,7 @@ import { printable } from '../../../base/printable.ts'
 import { type CommandLine, type CommandSpec, IN_NETWORK } from '../../../tools/cli/command-line.ts'
 import { consented } from '../../../tools/cli/consent.ts'
 import { STOP_SERVICE } from '../../../tools/config/paths.ts'
-import type { InstanceList, InstanceView } from '../api.ts'
+import type { InstanceList, InstanceView } from '../schemas.ts'
 import { instancePath, labelOf, plainVolumes, reportInstances, reportReplicated } from './ps.ts'
 
 const REPLICA = 'NAME.1 means one replica.'

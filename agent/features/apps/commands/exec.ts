@@ -4,7 +4,7 @@ import { AgentError } from '../../../base/error.ts'
 import type { Conversation } from '../../../tools/api/client.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../../tools/cli/command-line.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
-import type { ExecMessage, ExecReply } from '../api.ts'
+import type { ExecMessage, ExecReply } from '../schemas.ts'
 import { harmless } from './logs.ts'
 import { instancePath } from './ps.ts'
 

@@ -7,7 +7,7 @@ import { readHeld } from '../../../linux/files/held-path.ts'
 import { followLinks } from '../../../linux/files/store-links.ts'
 import { readCount, readQuantity } from '../../../tools/cli/measures.ts'
 import { parseDuration, parseSize } from '../../../tools/config/quantities.ts'
-import type { AppDraft } from '../api.ts'
+import type { AppDraft } from '../schemas.ts'
 
 const PORT = { min: 1, max: 65_535 }
 const STORE_PATH = /^\/nix\/store\/[^/]+$/

@@ -3,8 +3,8 @@ import { StringDecoder } from 'node:string_decoder'
 import { AgentError } from '../../../base/error.ts'
 import { printable, printableJson } from '../../../base/printable.ts'
 import type { Session } from '../../../tools/cli/command-line.ts'
-import type { InstanceView, LogLine } from '../api.ts'
 import { mergeByTime, TIME_LENGTH } from '../logs/merge.ts'
+import type { InstanceView, LogLine } from '../schemas.ts'
 import { instancePath } from './ps.ts'
 
 /** A line that never ends is printed in parts of this length. */

@@ -5,9 +5,9 @@ import { type CommandLine, IN_NETWORK } from '../../../tools/cli/command-line.ts
 import { count, showDuration, showShortDuration, showSize } from '../../../tools/cli/measures.ts'
 import { type Column, table } from '../../../tools/cli/table.ts'
 import type { Style, Terminal } from '../../../tools/cli/terminal.ts'
-import type { InstanceList, InstanceView, StatsList } from '../api.ts'
 import { isAiling } from '../ending.ts'
 import type { NewerImages } from '../newer-images.ts'
+import type { InstanceList, InstanceView, StatsList } from '../schemas.ts'
 
 const STYLES: Partial<Record<InstanceView['state'], Style>> = {
   healthy: 'green',

@@ -8,7 +8,7 @@ import { type CommandLine, IN_NETWORK, type Session } from '../../../tools/cli/c
 import { Interrupted } from '../../../tools/cli/interruption.ts'
 import { readCount, showMs } from '../../../tools/cli/measures.ts'
 import { labelsIn } from '../../services/service-values.ts'
-import type { DeployEvent, DeployRequest, InstanceList, PlanStep } from '../api.ts'
+import type { DeployEvent, DeployRequest, InstanceList, PlanStep } from '../schemas.ts'
 import { enter, expectTerminal } from './exec.ts'
 import { type AppFlags, draftOf } from './flags.ts'
 import { replicaLabel, showLogs } from './logs.ts'

@@ -6,7 +6,7 @@
  */
 import { basename, dirname, join, relative } from 'node:path'
 import { directoryVolumeOf } from '../../../../protocols/run/directory-volume.ts'
-import type { AppDraft } from '../api.ts'
+import type { AppDraft } from '../schemas.ts'
 import { isBelow, locate } from './local-file.ts'
 
 export type Copy = NonNullable<AppDraft['files']>[number]

@@ -3,8 +3,8 @@
 import { AgentError } from '../../../base/error.ts'
 import { printable } from '../../../base/printable.ts'
 import type { Session } from '../../../tools/cli/command-line.ts'
-import type { InstanceList, InstanceView } from '../api.ts'
 import { instancePath } from '../commands/ps.ts'
+import type { InstanceList, InstanceView } from '../schemas.ts'
 
 export type Scope = { project: string; network: string | undefined }
 

@@ -2,7 +2,7 @@
 import { directoryVolumeOf } from '../../../../protocols/run/directory-volume.ts'
 import { COPIES_MAX, SIZE_BYTES_MAX, SIZE_BYTES_MIN } from '../../../../protocols/volume/limits.ts'
 import { showSize } from '../../../tools/cli/measures.ts'
-import type { AppDraft } from '../api.ts'
+import type { AppDraft } from '../schemas.ts'
 import { EXTENSION, type Field } from './field.ts'
 import { sharedNameOf } from './mounts.ts'
 import { ownedName } from './names.ts'

@@ -5,7 +5,7 @@ import { directoryVolumeOf } from '../../../../protocols/run/directory-volume.ts
 import { printable } from '../../../base/printable.ts'
 import type { Session } from '../../../tools/cli/command-line.ts'
 import { showDuration } from '../../../tools/cli/measures.ts'
-import type { VolumeEvent, VolumeView } from '../../volumes/api.ts'
+import type { VolumeEvent, VolumeView } from '../../volumes/schemas.ts'
 import { DirectoryUpdate } from './directory-update.ts'
 import type { Plan, PlannedService } from './plan.ts'
 

@@ -1,6 +1,6 @@
 /** How a service is updated: `pull_policy`, and the order in `deploy.update_config`. */
 import { parseDuration } from '../../../tools/config/quantities.ts'
-import type { DeployRequest } from '../api.ts'
+import type { DeployRequest } from '../schemas.ts'
 import type { Draft } from './draft.ts'
 import type { Field } from './field.ts'
 

@@ -8,10 +8,10 @@ import { type Group, groupIdOf, VOTERS_MAX, VOTERS_MIN } from '../../../../proto
 import { STANDBYS_MAX } from '../../../../protocols/run/instance.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
-import type { DeployEvent } from '../api.ts'
 import type { Placed } from '../directory.ts'
 import type { Hosts } from '../hosts.ts'
 import type { Candidate } from '../placement.ts'
+import type { DeployEvent } from '../schemas.ts'
 import { replicatedOf } from '../volume-rules.ts'
 import type { Unit } from './units.ts'
 

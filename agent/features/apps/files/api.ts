@@ -6,6 +6,7 @@ import { AgentError } from '../../../base/error.ts'
 import { memberNamed } from '../../../engine/networks/member-named.ts'
 import { type Route, route, type SocketCall } from '../../../tools/api/route.ts'
 import type { RunRequests, RunSite } from '../requests.ts'
+import { end, type FilesMessage } from './schemas.ts'
 
 const place = {
   network: z.string().max(128).optional(),
@@ -13,10 +14,6 @@ const place = {
   /** The name of the one entry at the top of the archive. It becomes `path` unless that is a directory. */
   top: z.string().max(255).exactOptional(),
 }
-/** Ends an archive that is written. */
-const end = z.strictObject({ type: z.literal('end') })
-
-export type FilesMessage = z.infer<typeof end>
 
 export function fileRoutes(api: Pick<RunRequests, 'onlySite' | 'reachable'>): Route[] {
   return [

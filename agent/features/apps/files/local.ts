@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { create, WriteEntry } from 'tar'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Client, Query } from '../../../tools/api/client.ts'
-import type { FilesMessage } from './api.ts'
+import type { FilesMessage } from './schemas.ts'
 
 /** A container has no higher user or group id. */
 const ID_MAX = 65_535

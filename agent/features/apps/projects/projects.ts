@@ -15,7 +15,7 @@ import { AgentError } from '../../../base/error.ts'
 import { peerIdOf } from '../../../engine/credentials/keys/peer-id.ts'
 import type { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
 import type { Site } from '../deploy.ts'
-import type { ProjectClaim, ProjectView } from './api.ts'
+import type { ProjectClaim, ProjectView } from './schemas.ts'
 
 type Claim = ProjectBody & { peerId: string }
 type ProjectSite = Pick<Site, 'directory' | 'hosts' | 'volumes' | 'dataPlaces'>

@@ -10,11 +10,11 @@ import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import { tarEnd, tarHeader } from '../../../base/tar.ts'
 import { memberNamed } from '../../../engine/networks/member-named.ts'
-import type { DeployEvent, InstanceList, MoveRequest, PlanStep, Ref } from '../api.ts'
 import { idOf, type Placed } from '../directory.ts'
 import { unitOf } from '../failover/units.ts'
 import type { RunRequests, RunSite } from '../requests.ts'
 import { restart } from '../restart.ts'
+import type { DeployEvent, InstanceList, MoveRequest, PlanStep, Ref } from '../schemas.ts'
 
 /** For the apps that a failed move has stopped to start again. */
 const PUT_BACK_MS_MAX = 10 * 60_000

@@ -8,7 +8,7 @@ import type { Work } from '../../volumes/peers.ts'
 import type { Site } from '../deploy.ts'
 import { mayHostAny } from '../hosts.ts'
 import type { RunRequests } from '../requests.ts'
-import type { VolumeList, VolumeSetEvent, VolumeSetRequest } from './api.ts'
+import type { VolumeList, VolumeSetEvent, VolumeSetRequest } from './schemas.ts'
 
 const LIST_MS_MAX = 15_000
 /** Deleting a volume takes as long as deleting its files. */

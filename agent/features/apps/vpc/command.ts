@@ -4,7 +4,7 @@ import { AgentError } from '../../../base/error.ts'
 import { printable } from '../../../base/printable.ts'
 import { type CommandLine, IN_NETWORK } from '../../../tools/cli/command-line.ts'
 import { table } from '../../../tools/cli/table.ts'
-import type { VpcList, VpcView } from './api.ts'
+import type { VpcList, VpcView } from './schemas.ts'
 
 type InNetwork = { network?: string }
 

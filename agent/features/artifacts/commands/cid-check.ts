@@ -4,9 +4,9 @@ import { isDeepStrictEqual } from 'node:util'
 import type { CID } from 'multiformats/cid'
 import { blobOf, decodeManifest, MANIFEST_BYTES_MAX } from '../../../../protocols/artifact/artifact.ts'
 import type { Client } from '../../../tools/api/client.ts'
-import type { FetchResult } from '../api.ts'
 import { cidOf } from '../cid-text.ts'
 import { partsOf } from '../manifest-parts.ts'
+import type { FetchResult } from '../schemas.ts'
 
 /** Whether the parts and the store path are those of the CID. Their bytes are checked as they are written. */
 export async function matchesCid(

@@ -3,7 +3,7 @@
 import { type CommandLine, IN_NETWORK } from '../../../tools/cli/command-line.ts'
 import { showSize } from '../../../tools/cli/measures.ts'
 import { table } from '../../../tools/cli/table.ts'
-import type { History } from '../api.ts'
+import type { History } from '../schemas.ts'
 import { ageText } from './search.ts'
 
 const COLUMNS = [

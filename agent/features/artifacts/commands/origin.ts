@@ -7,8 +7,8 @@ import { join, resolve } from 'node:path'
 import type { CID } from 'multiformats/cid'
 import { AgentError } from '../../../base/error.ts'
 import { createDestination } from '../../../linux/files/held-path.ts'
-import type { FetchedArtifact } from '../api.ts'
 import { Notes } from '../folders/commands/notes.ts'
+import type { FetchedArtifact } from '../schemas.ts'
 
 /** The origin of a copy that several publishers could have supplied, or none that is known. */
 export const UNDECIDED = ''

@@ -26,8 +26,8 @@ import { AgentError } from '../../../base/error.ts'
 import { createDestination, ensureDirectory } from '../../../linux/files/held-path.ts'
 import { refusePlanted } from '../../../linux/files/shared-directory.ts'
 import { showSize } from '../../../tools/cli/measures.ts'
-import type { ArtifactPart } from '../api.ts'
 import { Directory } from '../folders/commands/directory.ts'
+import type { ArtifactPart } from '../schemas.ts'
 import { unpackNar } from './unpack.ts'
 
 /** The rules of protocols/artifact and Nix, checked again here because names become paths. */

@@ -6,9 +6,9 @@ import { type CommandLine, IN_NETWORK, type Session } from '../../../tools/cli/c
 import { Interrupted } from '../../../tools/cli/interruption.ts'
 import { count, showSize } from '../../../tools/cli/measures.ts'
 import { Progress } from '../../../tools/cli/progress.ts'
-import type { PublishResult, Unpublished } from '../api.ts'
-import type { FolderResult } from '../folders/api.ts'
 import { waitForAgent } from '../folders/commands/retries.ts'
+import type { FolderResult } from '../folders/schemas.ts'
+import type { PublishResult, Unpublished } from '../schemas.ts'
 import { artifactText, audienceText } from './search.ts'
 import type { Source } from './source.ts'
 

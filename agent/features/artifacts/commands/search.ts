@@ -8,7 +8,7 @@ import { fields, table } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
 import { defaultNetwork } from '../../network-admin/commands/network-named.ts'
 import { imageTable } from '../../oci/commands/image.ts'
-import type { ArtifactDetail, ArtifactView, FetchedArtifact, SearchResult } from '../api.ts'
+import type { ArtifactDetail, ArtifactView, FetchedArtifact, SearchResult } from '../schemas.ts'
 import { isStrangers, UNKNOWN_STRANGER } from '../strangers.ts'
 
 const LIMIT_DEFAULT = 50

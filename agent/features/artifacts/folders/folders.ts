@@ -28,9 +28,9 @@ import { networkToPublish } from '../destination.ts'
 import { viewOf } from '../feature.ts'
 import { distinctBlocksOf, eachAtOnce, readEntries, readManifest } from '../fetch.ts'
 import { checkName, checkRoom } from '../upload.ts'
-import type { CheckRequest, FolderRequest, FolderResult, SourceLine } from './api.ts'
 import { fileWordsOf } from './file-words.ts'
 import type { InPlace } from './in-place.ts'
+import type { CheckRequest, FolderRequest, FolderResult, SourceLine } from './schemas.ts'
 import { Source } from './source.ts'
 
 /** Each takes two of the local API's connections. */

@@ -9,8 +9,9 @@ import type { Context } from '../../../engine/context.ts'
 import type { Part } from '../../../feature.ts'
 import { cidIn } from '../fetch.ts'
 import { reusableIn } from '../local-copies.ts'
-import { type BatchRequest, folderRoutes } from './api.ts'
+import { folderRoutes } from './api.ts'
 import { Folders, type FoldersDeps } from './folders.ts'
+import type { BatchRequest } from './schemas.ts'
 
 export function startFolders({ db }: Context, deps: FoldersDeps): Part {
   const folders = new Folders(db, deps)

@@ -6,7 +6,7 @@ import { printable } from '../../../base/printable.ts'
 import type { CommandLine, Session } from '../../../tools/cli/command-line.ts'
 import { table } from '../../../tools/cli/table.ts'
 import { filesEnvironment } from '../../../tools/config/paths.ts'
-import type { ConfigView, ReloadResult } from '../api.ts'
+import type { ConfigView, ReloadResult } from '../schemas.ts'
 
 /** In a pipe nothing is cut off, and a longer value widens only its own line. */
 const KEY_WIDTH = 20

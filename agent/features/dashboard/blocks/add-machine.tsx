@@ -3,14 +3,14 @@ import { useState } from 'preact/hooks'
 import { encode } from 'uqr'
 import { Turns } from '../../../base/turns.ts'
 import { showShortDuration } from '../../../tools/cli/measures.ts'
+import type { AuditEntry } from '../../network-admin/audit/schemas.ts'
 import type {
   InvitationList,
   InvitationView,
   InviteRequest,
   InviteResult,
   MemberList,
-} from '../../network-admin/api.ts'
-import type { AuditEntry } from '../../network-admin/audit/api.ts'
+} from '../../network-admin/schemas.ts'
 import { closeDialog, command, perform } from '../page/actions.tsx'
 import { at, call, stream } from '../page/api.tsx'
 import { useLoaded } from '../page/live.tsx'

@@ -1,7 +1,7 @@
 /** The dashboard's list of events: the audit log as sentences, and when services and machines went down and came back, newest first. */
 import { useEffect, useRef, useState } from 'preact/hooks'
-import type { AuditEntry } from '../../network-admin/audit/api.ts'
-import type { Uptime } from '../../uptime/api.ts'
+import type { AuditEntry } from '../../network-admin/audit/schemas.ts'
+import type { Uptime } from '../../uptime/schemas.ts'
 import { actionsDone } from '../page/actions.tsx'
 import { stream } from '../page/api.tsx'
 import { hasArrived, isVisible, useLive } from '../page/live.tsx'

@@ -1,8 +1,8 @@
 /** The dashboard's matrix of who may do what, with the reason behind each cell and a way to change it. */
 import { useState } from 'preact/hooks'
-import type { Matrix, PolicyEdit } from '../../network-admin/permissions/api.ts'
-import type { Explanation, PolicyView } from '../../network-admin/policy/api.ts'
-import type { ConfinedStatus } from '../../status/api.ts'
+import type { Matrix, PolicyEdit } from '../../network-admin/permissions/schemas.ts'
+import type { Explanation, PolicyView } from '../../network-admin/policy/schemas.ts'
+import type { ConfinedStatus } from '../../status/schemas.ts'
 import { command, Form, showDialog } from '../page/actions.tsx'
 import { at, call } from '../page/api.tsx'
 import { hasArrived, useLive, useLoaded } from '../page/live.tsx'

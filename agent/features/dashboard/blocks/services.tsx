@@ -10,10 +10,9 @@ import type {
   ServiceList,
   ServiceView,
   TraceResult,
-} from '../../services/api.ts'
-import type { ConfinedStatus } from '../../status/api.ts'
-import type { Uptime } from '../../uptime/api.ts'
-import type { Opened } from '../api.ts'
+} from '../../services/schemas.ts'
+import type { ConfinedStatus } from '../../status/schemas.ts'
+import type { Uptime } from '../../uptime/schemas.ts'
 import { command, confirm, Field, Form, NAME_FIELD, notify, perform, showDialog } from '../page/actions.tsx'
 import { at, call, isReadOnly } from '../page/api.tsx'
 import { hasArrived, useLive, useLoaded } from '../page/live.tsx'
@@ -32,6 +31,7 @@ import {
   Sentence,
   type Tone,
 } from '../page/parts.tsx'
+import type { Opened } from '../schemas.ts'
 import { changePermission } from './permissions.tsx'
 
 type Day = Uptime['services'][number]

@@ -1,7 +1,7 @@
 /** The dashboard's disk: how much of the quota is used, by what, and freeing what can go. */
 import { showSize } from '../../../tools/cli/measures.ts'
-import type { Status } from '../../status/api.ts'
-import type { ContentItem, ContentList, GcResult, PinList, PinView } from '../../storage/api.ts'
+import type { Status } from '../../status/schemas.ts'
+import type { ContentItem, ContentList, GcResult, PinList, PinView } from '../../storage/schemas.ts'
 import { actionsDone, command, Form, perform, showDialog } from '../page/actions.tsx'
 import { at, call, isReadOnly } from '../page/api.tsx'
 import { useLive, useLoaded, useThrottled } from '../page/live.tsx'

@@ -1,7 +1,7 @@
 /** The dashboard's transfers: each download with its sources side by side, and a day of traffic. */
 import { showShortDuration, showSize } from '../../../tools/cli/measures.ts'
-import type { Transfer, TransferList } from '../../transfers/api.ts'
-import type { Uptime } from '../../uptime/api.ts'
+import type { Transfer, TransferList } from '../../transfers/schemas.ts'
+import type { Uptime } from '../../uptime/schemas.ts'
 import { command, confirm, perform } from '../page/actions.tsx'
 import { at, call, isReadOnly } from '../page/api.tsx'
 import { hasArrived, useLive } from '../page/live.tsx'

@@ -1,6 +1,6 @@
 /** The dashboard's volumes: where each is attached, and how fresh its copies are. */
 import { showSize } from '../../../tools/cli/measures.ts'
-import type { VolumeView } from '../../volumes/api.ts'
+import type { VolumeView } from '../../volumes/schemas.ts'
 import { command, perform } from '../page/actions.tsx'
 import { at, finish, isReadOnly } from '../page/api.tsx'
 import { useLive } from '../page/live.tsx'

@@ -1,6 +1,6 @@
 /** The dashboard's VPN: each member's address, the path to it, and the routes. */
 import { showMs, showSize } from '../../../tools/cli/measures.ts'
-import type { PeerView, RouteView, VpnStatus } from '../../vpn/api.ts'
+import type { PeerView, RouteView, VpnStatus } from '../../vpn/schemas.ts'
 import { useLive } from '../page/live.tsx'
 import type { BlockProps } from '../page/network.tsx'
 import { Card, dotted, Row, Rows, type Tone } from '../page/parts.tsx'

@@ -6,7 +6,7 @@ import { AgentError } from '../../../base/error.ts'
 import { showInBrowser } from '../../../tools/cli/browser.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../../tools/cli/command-line.ts'
 import { count, showDuration } from '../../../tools/cli/measures.ts'
-import type { Ended, Link, Share } from '../api.ts'
+import type { Ended, Link, Share } from '../schemas.ts'
 
 const SECRET_PATTERN = /^[0-9a-f]{32}$/
 const LOOPBACK_PATTERN = /^http:\/\/(127(?:\.\d{1,3}){3}|localhost|\[::1\]):(\d{1,5})$/

@@ -1,7 +1,7 @@
 /** Hooks that keep blocks up to date. All watched endpoints share one event stream, and a hidden page asks for nothing. */
 import { useEffect, useRef, useState } from 'preact/hooks'
 import { AgentError } from '../../../base/error.ts'
-import type { Change } from '../api.ts'
+import type { Change } from '../schemas.ts'
 import { refusal, stream } from './api.tsx'
 import { Store, useStore } from './store.tsx'
 

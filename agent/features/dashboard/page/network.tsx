@@ -1,6 +1,6 @@
 /** The closed network that the page shows. Blocks get it from here, so that all of them switch together. */
-import type { MemberList, MemberView, NetworkDetail, NetworkList } from '../../network-admin/api.ts'
-import type { ConfinedStatus } from '../../status/api.ts'
+import type { MemberList, MemberView, NetworkDetail, NetworkList } from '../../network-admin/schemas.ts'
+import type { ConfinedStatus } from '../../status/schemas.ts'
 import { at } from './api.tsx'
 import { useLive } from './live.tsx'
 

@@ -1,7 +1,7 @@
 /** The dashboard's page: the headline, and the list of blocks that features bring. Files that end in .tsx run in the browser. */
 import { render } from 'preact'
 import { useEffect, useState } from 'preact/hooks'
-import type { ConfinedStatus } from '../../status/api.ts'
+import type { ConfinedStatus } from '../../status/schemas.ts'
 import { Apps } from '../blocks/apps.tsx'
 import { Shared } from '../blocks/artifacts.tsx'
 import { Events } from '../blocks/events.tsx'

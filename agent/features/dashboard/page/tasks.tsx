@@ -1,7 +1,7 @@
 /** Work that the agent does for the page, and goes on with when the page is gone: see dashboard/tasks.ts. */
 import { useEffect } from 'preact/hooks'
 import { AgentError } from '../../../base/error.ts'
-import type { Task, TaskList } from '../api.ts'
+import type { Task, TaskList } from '../schemas.ts'
 import { actionsDone, notify } from './actions.tsx'
 import { errorOf, finish, isReadOnly } from './api.tsx'
 import { liveStore, useLive } from './live.tsx'

@@ -11,7 +11,7 @@ import { count } from '../../../tools/cli/measures.ts'
 import { validated } from '../../../tools/cli/reply-form.ts'
 import { columnWidth, wrap } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
-import type { DoctorResult } from '../api.ts'
+import type { DoctorResult } from '../schemas.ts'
 import { checkConfig, checkKernel, checkPorts, checkRunDirectory, checkSilence, checkState } from './checks.ts'
 import { type Machine, thisMachine } from './machine.ts'
 import {

@@ -25,7 +25,7 @@ import type { Check } from '../../../tools/api/schemas.ts'
 import { InvalidReplyError } from '../../../tools/cli/reply-form.ts'
 import { HOLD_FIRST_PORT, hasService } from '../../../tools/config/paths.ts'
 import { showHttp } from '../../../tools/config/values.ts'
-import type { DnsConfView } from '../../services/names/api.ts'
+import type { DnsConfView } from '../../services/names/schemas.ts'
 import type { Machine } from './machine.ts'
 
 type Asked = Pick<Client, 'get' | 'isOwn'>

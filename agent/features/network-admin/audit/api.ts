@@ -3,8 +3,9 @@ import { z } from 'zod'
 import type { Audit } from '../../../engine/credentials/audit/audit.ts'
 import { type Caller, sees } from '../../../tools/api/caller.ts'
 import { type Route, route } from '../../../tools/api/route.ts'
-import { count, time } from '../../../tools/api/schemas.ts'
-import { flag, type MembershipApi } from '../api.ts'
+import type { MembershipApi } from '../api.ts'
+import { flag } from '../schemas.ts'
+import { type AuditEntry, auditEntry } from './schemas.ts'
 
 /** Bounds the size of a reply. */
 const AUDIT_LINES_MAX = 10_000
@@ -15,22 +16,6 @@ const auditRequest = z.strictObject({
   /** The reply starts with this many of the latest entries, oldest first. */
   limit: z.coerce.number().int().min(0).max(AUDIT_LINES_MAX).default(AUDIT_LINES_DEFAULT),
 })
-
-/** One line of the audit log. `event` is stable and has the form `noun.verbed`; some events have additional fields. */
-const auditEntry = z.looseObject({
-  at: time,
-  event: z.string(),
-  network: z.string().optional(),
-  peerId: z.string().optional(),
-  /** The member's name. */
-  name: z.string().optional(),
-  /** The rule that allowed or denied it. */
-  rule: z.string().optional(),
-  why: z.string().optional(),
-  /** For a repeated event: occurrences in the minute ending at `at`. */
-  count: count.optional(),
-})
-export type AuditEntry = z.infer<typeof auditEntry>
 
 export function auditRoutes(api: Pick<MembershipApi['networks'], 'networks'>, audit: Pick<Audit, 'read'>): Route[] {
   return [

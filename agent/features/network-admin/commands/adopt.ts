@@ -4,7 +4,7 @@ import { AgentError } from '../../../base/error.ts'
 import { printable } from '../../../base/printable.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../../tools/cli/command-line.ts'
 import { consented } from '../../../tools/cli/consent.ts'
-import type { Adoptable, AdoptableList } from '../../adoption/api.ts'
+import type { Adoptable, AdoptableList } from '../../adoption/schemas.ts'
 import { memberPath } from './network-named.ts'
 
 /** A revocation's preview stays readable. `member adopt` lists all. */

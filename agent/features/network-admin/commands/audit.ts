@@ -4,7 +4,7 @@ import { printable, printableJson } from '../../../base/printable.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
 import { count as countText, readCount, showSize } from '../../../tools/cli/measures.ts'
 import type { Style, Terminal } from '../../../tools/cli/terminal.ts'
-import type { AuditEntry } from '../audit/api.ts'
+import type { AuditEntry } from '../audit/schemas.ts'
 import { nameText } from './name-text.ts'
 
 const LIMIT_DEFAULT = 50

@@ -5,8 +5,8 @@
 import type { Grant } from '../../../../protocols/membership/policy.ts'
 import { AgentError } from '../../../base/error.ts'
 import type { Client } from '../../../tools/api/client.ts'
-import type { MemberDetail, MemberView } from '../api.ts'
 import { newNames } from '../policy-preview.ts'
+import type { MemberDetail, MemberView } from '../schemas.ts'
 import { memberPath } from './network-named.ts'
 
 type Change = {

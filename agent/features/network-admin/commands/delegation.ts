@@ -1,8 +1,8 @@
 /** Describes what a delegate may do, and what ends with it. */
 import { LABELS_MAX } from '../../../../protocols/membership/words.ts'
 import { printable } from '../../../base/printable.ts'
-import type { DelegatedRights } from '../api.ts'
-import type { LostLabels, Preview, Returning } from '../revocation/api.ts'
+import type { LostLabels, Preview, Returning } from '../revocation/schemas.ts'
+import type { DelegatedRights } from '../schemas.ts'
 import { labelsText } from './labels.ts'
 import { endingOf, endingText } from './lifetime.ts'
 

@@ -9,7 +9,7 @@ import { matching, validated } from '../../../tools/cli/reply-form.ts'
 import { fields, table } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
 import { parseDuration } from '../../../tools/config/quantities.ts'
-import type { InvitationList, InvitationView, InviteRequest, InviteResult, MemberDetail } from '../api.ts'
+import type { InvitationList, InvitationView, InviteRequest, InviteResult, MemberDetail } from '../schemas.ts'
 import { collect, labelsText, readLabels, readNamePattern } from './labels.ts'
 import { endingOf, minuteText } from './lifetime.ts'
 

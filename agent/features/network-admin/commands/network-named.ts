@@ -4,7 +4,7 @@ import { AgentError } from '../../../base/error.ts'
 import { printable } from '../../../base/printable.ts'
 import type { Client } from '../../../tools/api/client.ts'
 import { matching, validated } from '../../../tools/cli/reply-form.ts'
-import type { MemberDetail, NetworkDetail, NetworkList } from '../api.ts'
+import type { MemberDetail, NetworkDetail, NetworkList } from '../schemas.ts'
 
 /** @throws {AgentError} `usage` if there are no networks or several; the agent's error for a bad name */
 export async function networkNamed(client: Client, name: string | undefined): Promise<NetworkDetail> {

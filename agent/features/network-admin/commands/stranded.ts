@@ -3,8 +3,8 @@
 import { AgentError } from '../../../base/error.ts'
 import { printable } from '../../../base/printable.ts'
 import type { Session } from '../../../tools/cli/command-line.ts'
-import type { InstanceList } from '../../apps/api.ts'
-import type { VolumeView } from '../../volumes/api.ts'
+import type { InstanceList } from '../../apps/schemas.ts'
+import type { VolumeView } from '../../volumes/schemas.ts'
 
 const NAMED_MAX = 20
 

@@ -7,6 +7,7 @@ import { networkRef, ref } from '../../../tools/api/schemas.ts'
 import type { MembershipApi } from '../api.ts'
 import { edited, grantsIn } from '../policy-edit.ts'
 import { effectsOf, subjectsOf } from '../policy-preview.ts'
+import { edit, matrix } from './schemas.ts'
 
 /** Together with the largest policy, about a second's work. */
 const QUESTIONS_MAX = 64
@@ -19,14 +20,8 @@ const matrixRequest = z.strictObject({
   from: z.array(ref).max(MEMBERS_MAX),
   questions: z.array(z.strictObject({ to: ref, verb: ref })).max(QUESTIONS_MAX),
 })
-/** A row for each question, and a column for each member. An unknown member may do nothing. */
-const matrix = z.object({ allowed: z.array(z.array(z.boolean())) })
-export type Matrix = z.infer<typeof matrix>
 
 const editRequest = z.strictObject({ network, effect: z.enum(['allow', 'deny']), member: ref, verb: ref })
-/** `PUT policy` with `text` and `replaces` applies it. */
-const edit = z.object({ text: z.string(), replaces: z.string(), effects: z.array(z.string()) })
-export type PolicyEdit = z.infer<typeof edit>
 
 export function permissionRoutes(
   api: Pick<MembershipApi, 'members' | 'policy'>,

@@ -13,8 +13,8 @@ import { toMemberName, withoutSuffix } from '../../../engine/credentials/names/m
 import { isLoopback, parseAddress, peerIdIn } from '../../../engine/mesh/addresses.ts'
 import { labelsText } from '../../../engine/networks/admission-control.ts'
 import { count } from '../../../tools/cli/measures.ts'
-import type { InvitationView, InviteRequest, InviteResult, JoinRequest, JoinResult, MemberDetail } from '../api.ts'
 import { type Predecessor, replacementNotice } from '../replacement.ts'
+import type { InvitationView, InviteRequest, InviteResult, JoinRequest, JoinResult, MemberDetail } from '../schemas.ts'
 import { MembershipViews } from '../views.ts'
 import type { MembershipParts } from './parts.ts'
 

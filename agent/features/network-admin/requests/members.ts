@@ -9,7 +9,6 @@ import { peerIdOf } from '../../../engine/credentials/keys/peer-id.ts'
 import type { Membership } from '../../../engine/credentials/membership.ts'
 import { labelsText } from '../../../engine/networks/admission-control.ts'
 import type { Known } from '../../../engine/networks/known-members.ts'
-import type { LabelRequest, LabelResult, MemberDetail, MemberList, RenameRequest, RenameResult } from '../api.ts'
 import {
   checkExceptions,
   checkIntent,
@@ -17,6 +16,7 @@ import {
   checkWaitingPolicies,
   renamedGrants,
 } from '../renaming.ts'
+import type { LabelRequest, LabelResult, MemberDetail, MemberList, RenameRequest, RenameResult } from '../schemas.ts'
 import { MembershipViews } from '../views.ts'
 import { checkPolicyIsCurrent, type MembershipParts, networkWith, policyOf } from './parts.ts'
 

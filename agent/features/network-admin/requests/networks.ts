@@ -3,7 +3,7 @@
 import { hexOf } from '../../../../protocols/hex.ts'
 import { DEFAULT_GRANTS } from '../../../../protocols/membership/policy.ts'
 import { OPEN_NETWORK_ID } from '../../../engine/content/publication-key.ts'
-import type { CreateNetworkRequest, ImportRootRequest, NetworkDetail, NetworkList, RestoreRequest } from '../api.ts'
+import type { CreateNetworkRequest, ImportRootRequest, NetworkDetail, NetworkList, RestoreRequest } from '../schemas.ts'
 import { MembershipViews } from '../views.ts'
 import type { MembershipParts } from './parts.ts'
 

@@ -12,7 +12,7 @@ import type { Host } from '../../../engine/mesh/host.ts'
 import type { Reach } from '../../../engine/mesh/nat/reach.ts'
 import type { Guests } from '../../../engine/mesh/relay/guests.ts'
 import type { RunningNetworks } from '../../../engine/networks/running-networks.ts'
-import type { ShareMode } from '../../nix/api.ts'
+import type { ShareMode } from '../../nix/schemas.ts'
 import type { Joining } from '../joining.ts'
 
 export type MembershipParts = {

@@ -20,7 +20,7 @@ import type {
   RevokeRequest,
   RevokeResult,
   WaysBack,
-} from '../revocation/api.ts'
+} from '../revocation/schemas.ts'
 import { MembershipViews, rightsView } from '../views.ts'
 import { checkPolicyIsCurrent, type MembershipParts, networkWith } from './parts.ts'
 

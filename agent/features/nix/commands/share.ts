@@ -6,9 +6,9 @@ import { agreed } from '../../../tools/cli/agreement.ts'
 import type { CommandLine, Session } from '../../../tools/cli/command-line.ts'
 import { count } from '../../../tools/cli/measures.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
-import type { NetworkDetail } from '../../network-admin/api.ts'
 import { networkPath } from '../../network-admin/commands/network-named.ts'
-import type { ShareMode, ShareView } from '../api.ts'
+import type { NetworkDetail } from '../../network-admin/schemas.ts'
+import type { ShareMode, ShareView } from '../schemas.ts'
 
 /** The name of the open network. */
 const OPEN = 'open'

@@ -3,7 +3,7 @@
 import { printable } from '../../../base/printable.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
 import { table } from '../../../tools/cli/table.ts'
-import type { TrustedKeyView } from '../api.ts'
+import type { TrustedKeyView } from '../schemas.ts'
 
 const ORIGINS: Record<TrustedKeyView['origin'], string> = {
   own: 'this agent',

@@ -7,7 +7,7 @@ import { fromHex } from '../../../../protocols/hex.ts'
 import { peerIdOf, publisherOf } from '../../../engine/credentials/keys/peer-id.ts'
 import { allowHint } from '../../../engine/credentials/missing-right.ts'
 import type { RunningNetworks } from '../../../engine/networks/running-networks.ts'
-import type { TrustedKeyView } from '../api.ts'
+import type { TrustedKeyView } from '../schemas.ts'
 import type { MemberKey } from './trust.ts'
 
 type Networks = Pick<RunningNetworks, 'wasFirst' | 'getClosed' | 'closed'>

@@ -17,7 +17,7 @@ import type {
   ImageSignature,
   ImageView,
   OciConf,
-} from '../api.ts'
+} from '../schemas.ts'
 
 const LIMIT_DEFAULT = 50
 /** The most that the agent returns at once. */

@@ -7,7 +7,7 @@ import { Interrupted } from '../../../tools/cli/interruption.ts'
 import { readCount, showMs, showShortDuration, showSize } from '../../../tools/cli/measures.ts'
 import { table } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
-import type { PortForward } from '../../apps/vpc/api.ts'
+import type { PortForward } from '../../apps/vpc/schemas.ts'
 import type {
   ConnectionList,
   ConnectionView,
@@ -15,7 +15,7 @@ import type {
   ForwardRequest,
   ServiceDetail,
   TraceResult,
-} from '../api.ts'
+} from '../schemas.ts'
 import { endpointIn } from '../service-values.ts'
 
 /** For the commands that take the network in a service's name. */

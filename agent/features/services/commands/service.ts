@@ -8,7 +8,7 @@ import { readCount, showMs, showShortDuration } from '../../../tools/cli/measure
 import { fields, table } from '../../../tools/cli/table.ts'
 import type { Style, Terminal } from '../../../tools/cli/terminal.ts'
 import { showHttp } from '../../../tools/config/values.ts'
-import type { AddServiceRequest, ServiceDetail, ServiceList, ServiceView } from '../api.ts'
+import type { AddServiceRequest, ServiceDetail, ServiceList, ServiceView } from '../schemas.ts'
 import { endpointIn, labelsIn, PROTOS } from '../service-values.ts'
 import { showState } from '../services.ts'
 

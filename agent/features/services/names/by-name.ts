@@ -2,7 +2,7 @@
 import { lookup } from 'node:dns/promises'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
 import { hasListener } from '../../../linux/sockets/socket-owner.ts'
-import type { NameList } from './api.ts'
+import type { NameList } from './schemas.ts'
 
 /** The agent answers in milliseconds; a slower resolver is asking somebody else. */
 const LOOKUP_MS_MAX = 2_000

@@ -2,7 +2,7 @@
 
 import { DNSMASQ_CONF, MANUAL_DNS, MANUAL_DNS_FILE, manualDnsUnit } from '../../../system/systemd/dns-unit.ts'
 import type { HttpAddress } from '../../../tools/config/values.ts'
-import type { DnsConfView } from './api.ts'
+import type { DnsConfView } from './schemas.ts'
 
 /** `reverse` is the reverse DNS zone of the service addresses; null until there are any. */
 export function dnsConf({ host, port }: HttpAddress, domains: readonly string[], reverse: string | null): DnsConfView {

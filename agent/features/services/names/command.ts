@@ -6,7 +6,7 @@ import { printable } from '../../../base/printable.ts'
 import { dnsConfOf } from '../../../system/install/said.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
 import { table } from '../../../tools/cli/table.ts'
-import type { NameList } from './api.ts'
+import type { NameList } from './schemas.ts'
 
 const SHARED_PORT =
   'Note: other users of this machine can forge answers on a port above 1023. If you do not trust them, first set dns = "127.0.0.1:753" for the service.'

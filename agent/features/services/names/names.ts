@@ -11,10 +11,10 @@ import type { Warning } from '../../../tools/api/schemas.ts'
 import { LOW_PORTS_SOCKET } from '../../../tools/config/paths.ts'
 import type { Router } from '../router.ts'
 import { ClaimedRange, isClaimed, reverseZone, showRange } from './address-range.ts'
-import type { NameList } from './api.ts'
 import type { NamesConfig } from './keys.ts'
 import { NameAddresses } from './name-addresses.ts'
 import { type Held, type Listed, NameListeners } from './name-listeners.ts'
+import type { NameList } from './schemas.ts'
 
 /** Hosts that mean that the application is reachable at 127.0.0.1. One on ::1 or :: may not be, and another user could listen there. */
 const OWN_HOSTS = ['127.0.0.1', '0.0.0.0']

@@ -9,8 +9,8 @@ import { showInBrowser } from '../../../tools/cli/browser.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
 import { NETWORK_IN_NAME, runForward, usableService } from '../commands/forward.ts'
 import { forwardedName, parseServiceName, serviceName } from '../internal-names.ts'
-import type { NameList } from './api.ts'
 import { answersByName } from './by-name.ts'
+import type { NameList } from './schemas.ts'
 
 export function addOpen(line: CommandLine): void {
   const command = line.command({

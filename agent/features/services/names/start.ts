@@ -9,7 +9,6 @@ import type { HttpAddress } from '../../../tools/config/values.ts'
 import { RESOLVER_RECORDS_MAX } from '../../../tools/dns/message.ts'
 import { domainOf } from '../internal-names.ts'
 import type { Router } from '../router.ts'
-import type { DnsConfView } from './api.ts'
 import { nameRoutes } from './api.ts'
 import { dnsConf } from './client-conf.ts'
 import { DnsServer } from './dns-server.ts'
@@ -17,6 +16,7 @@ import { fromZones, type Zones } from './dns-zone.ts'
 import type { NamesConfig } from './keys.ts'
 import { LoopbackNames } from './names.ts'
 import { ServiceProxy } from './proxy.ts'
+import type { DnsConfView } from './schemas.ts'
 
 /** `resolver` is a second address for the DNS server. */
 export function startNames(

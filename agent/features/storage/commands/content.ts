@@ -5,7 +5,7 @@ import { type CommandLine, IN_NETWORK } from '../../../tools/cli/command-line.ts
 import { count, showShortDuration, showSize } from '../../../tools/cli/measures.ts'
 import { table } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
-import type { ContentItem, ContentList, ContentReason } from '../api.ts'
+import type { ContentItem, ContentList, ContentReason } from '../schemas.ts'
 
 const LIMIT_DEFAULT = 50
 const ORDERS = ['size', 'used', 'served']

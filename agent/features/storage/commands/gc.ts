@@ -4,7 +4,7 @@ import type { CommandLine } from '../../../tools/cli/command-line.ts'
 import { count, showSize } from '../../../tools/cli/measures.ts'
 import { table } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
-import type { GcResult } from '../api.ts'
+import type { GcResult } from '../schemas.ts'
 
 /** Keeps the table readable; --json has the rest. */
 const SHOWN_MAX = 20

@@ -9,7 +9,7 @@ import { fields, table } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
 import { awaitFetch } from '../../artifacts/commands/fetching.ts'
 import { strangerLines } from '../../artifacts/commands/search.ts'
-import type { PinEvent, PinList, PinView } from '../api.ts'
+import type { PinEvent, PinList, PinView } from '../schemas.ts'
 
 /** The name of the open network. */
 const OPEN = 'open'

@@ -2,7 +2,7 @@
 
 import { AgentError } from '../../../base/error.ts'
 import { parseDuration } from '../../../tools/config/quantities.ts'
-import type { VolumeView } from '../api.ts'
+import type { VolumeView } from '../schemas.ts'
 
 const DATE =
   /^(yesterday|today|\d{4}-\d\d-\d\d)?(?:(?:^|[ T])(\d\d?)(:\d\d(?::\d\d)?)(?:(?<=:\d\d:\d\d)(\.\d{1,9}))?(Z|[+-]\d\d:\d\d)?)?$/

@@ -7,10 +7,10 @@ import { type CommandLine, IN_NETWORK } from '../../../tools/cli/command-line.ts
 import { showShortDuration, showSize } from '../../../tools/cli/measures.ts'
 import { table } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
-import type { VolumeList } from '../../apps/volumes/api.ts'
+import type { VolumeList } from '../../apps/volumes/schemas.ts'
 import { defaultNetwork } from '../../network-admin/commands/network-named.ts'
-import type { VolumeView } from '../api.ts'
 import { choiceAbout, doubtAbout } from '../doubt.ts'
+import type { VolumeView } from '../schemas.ts'
 import { showTime } from './moment.ts'
 
 type Options = { network?: string; node?: string }

@@ -3,7 +3,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
 import { AgentError } from '../../../base/error.ts'
 import type { Client } from '../../../tools/api/client.ts'
-import type { Listing, Opened } from './api.ts'
+import type { Listing, Opened } from './schemas.ts'
 import type { Tree } from './steady-tree.ts'
 
 /** Once calls have been failing for this long, each gets a single attempt, until one succeeds. */

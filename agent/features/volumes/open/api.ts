@@ -1,18 +1,12 @@
 /** The local API for reading a snapshot's files. Names and paths are bytes, written as latin1; a path is relative, and empty for the root. */
 import { z } from 'zod'
-import { snapshotName, volumeKey } from '../../../../protocols/volume/volume.ts'
-import { fileEntries, isName, isPath, READ_BYTES_MAX } from '../../../../protocols/volume-files/files.ts'
+import { isName, isPath, READ_BYTES_MAX } from '../../../../protocols/volume-files/files.ts'
 import { type Route, route } from '../../../tools/api/route.ts'
-import { count, networkRef } from '../../../tools/api/schemas.ts'
+import { count } from '../../../tools/api/schemas.ts'
 import type { FileReader } from './file-reader.ts'
+import { type Listing, listing, opened } from './schemas.ts'
 
-/** `volume` is `NAME.ID`. */
-const opened = z.strictObject({ network: networkRef, volume: volumeKey, snapshot: snapshotName })
 const place = opened.extend({ path: z.string().refine(isPath, 'is not a path in a volume') })
-const listing = z.object({ entries: fileEntries, more: z.boolean() })
-
-export type Opened = z.infer<typeof opened>
-export type Listing = z.infer<typeof listing>
 
 export function fileRoutes(readerOf: (network: string) => Pick<FileReader, 'ask'>): Route[] {
   const listed = async (network: string, ...asked: Parameters<FileReader['ask']>): Promise<Listing> => {

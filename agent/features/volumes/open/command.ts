@@ -10,12 +10,12 @@ import { resolveLinks } from '../../../linux/files/exact-path.ts'
 import { createDestination } from '../../../linux/files/held-path.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../../tools/cli/command-line.ts'
 import { socketCandidates } from '../../../tools/cli/find-socket.ts'
-import type { VolumeView } from '../api.ts'
 import { MOMENT_HELP, showTime, snapshotAt, splitRef } from '../commands/moment.ts'
 import { ageOf, volumePath } from '../commands/show.ts'
-import type { Listing } from './api.ts'
+import type { VolumeView } from '../schemas.ts'
 import { openDirectories, unmount } from './fusermount.ts'
 import type { Orders, Report } from './mount-process.ts'
+import type { Listing } from './schemas.ts'
 
 /** In the bundle it is a file of its own. */
 const PROGRAM = fileURLToPath(

@@ -9,9 +9,9 @@ import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Entry } from '../../../system/helpers/volumes/disks.ts'
 import { Client } from '../../../tools/api/client.ts'
 import { AgentTree } from './agent-tree.ts'
-import type { Opened } from './api.ts'
 import { FuseServer } from './fuse.ts'
 import { mount, unmountSoon } from './fusermount.ts'
+import type { Opened } from './schemas.ts'
 
 /** Far shorter than a lease, so that many renewals may fail. */
 const KEEP_EVERY_MS = 30_000

@@ -5,7 +5,7 @@ import { printable } from '../../../base/printable.ts'
 import { type CommandLine, IN_NETWORK } from '../../../tools/cli/command-line.ts'
 import { consented } from '../../../tools/cli/consent.ts'
 import { table } from '../../../tools/cli/table.ts'
-import type { Changed, Removed, VpnStatus } from '../api.ts'
+import type { Changed, Removed, VpnStatus } from '../schemas.ts'
 import { VPN_IS_DOWN } from './vpn.ts'
 
 type InNetwork = { network?: string }

@@ -6,8 +6,8 @@ import { printable } from '../../../base/printable.ts'
 import { type CommandLine, IN_NETWORK } from '../../../tools/cli/command-line.ts'
 import { count, showMs, showSize } from '../../../tools/cli/measures.ts'
 import { table } from '../../../tools/cli/table.ts'
-import type { Changed, GuestView, PeerView, Removed, VpnStatus } from '../api.ts'
 import { guestConf } from '../client-conf.ts'
+import type { Changed, GuestView, PeerView, Removed, VpnStatus } from '../schemas.ts'
 
 export const VPN_IS_DOWN = 'The VPN is down. `agent vpn up` brings it up.'
 

@@ -14,7 +14,7 @@ import type { Membership } from '../../../../agent/engine/credentials/membership
 import type { Host } from '../../../../agent/engine/mesh/host.ts'
 import { AdmissionControl } from '../../../../agent/engine/networks/admission-control.ts'
 import { openDatabase } from '../../../../agent/engine/state/database.ts'
-import type { AuditEntry } from '../../../../agent/features/network-admin/audit/api.ts'
+import type { AuditEntry } from '../../../../agent/features/network-admin/audit/schemas.ts'
 import { hexOf } from '../../../../protocols/hex.ts'
 import { SOON_MS_MAX, soon } from '../../../support/waiting.ts'
 import { clockAt } from '../catalog/catalog.ts'

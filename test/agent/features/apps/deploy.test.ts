@@ -1,7 +1,7 @@
 /** What a host's own word can do to a deployment's plan. This node is laptop, nas writes the replicated volume db, and eve lies. */
 import { expect, test } from 'vitest'
-import type { DeployEvent } from '../../../../agent/features/apps/api.ts'
 import { deploy, type Site } from '../../../../agent/features/apps/deploy.ts'
+import type { DeployEvent } from '../../../../agent/features/apps/schemas.ts'
 import { encodeApp } from '../../../../protocols/run/app.ts'
 import { soon } from '../../../support/waiting.ts'
 

@@ -2,8 +2,8 @@
 
 import { describe, expect, it } from 'vitest'
 import type { Link } from '../../../../agent/engine/mesh/connections.ts'
-import type { NetcheckResult } from '../../../../agent/features/netcheck/api.ts'
 import { adviceFor, type NetcheckDeps } from '../../../../agent/features/netcheck/netcheck.ts'
+import type { NetcheckResult } from '../../../../agent/features/netcheck/schemas.ts'
 import { serve } from '../../tools/api/fake-agent.ts'
 import { fakeNetcheck } from '../../tools/api/fake-netcheck.ts'
 import { run } from '../../tools/cli/capture.ts'

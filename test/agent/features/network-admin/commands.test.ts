@@ -3,7 +3,7 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import type { MemberView, NetworkDetail } from '../../../../agent/features/network-admin/api.ts'
+import type { MemberView, NetworkDetail } from '../../../../agent/features/network-admin/schemas.ts'
 import { notFound, serve, status } from '../../tools/api/fake-agent.ts'
 import {
   type FakeMembership,

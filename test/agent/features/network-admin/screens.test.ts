@@ -1,11 +1,11 @@
 /** What people see of closed networks: the screens, with the colours of what they should look at. */
 
 import { describe, expect, it } from 'vitest'
-import type { MemberView, NetworkDetail, OwnMembership } from '../../../../agent/features/network-admin/api.ts'
 import { expiresIn } from '../../../../agent/features/network-admin/commands/invite.ts'
 import { endingOf } from '../../../../agent/features/network-admin/commands/lifetime.ts'
 import { membersScreen } from '../../../../agent/features/network-admin/commands/member.ts'
 import { networksScreen } from '../../../../agent/features/network-admin/commands/network.ts'
+import type { MemberView, NetworkDetail, OwnMembership } from '../../../../agent/features/network-admin/schemas.ts'
 import { statusScreen } from '../../../../agent/features/status/command.ts'
 import { textWidth } from '../../../../agent/tools/cli/table.ts'
 import type { Style } from '../../../../agent/tools/cli/terminal.ts'

@@ -1,9 +1,8 @@
 /** `agent network share`: what is said of it, and that nobody gives his store to everybody by a slip. */
 import { expect, it } from 'vitest'
-import type { ShareRequest } from '../../../../agent/features/nix/api.ts'
+import type { ShareRequest } from '../../../../agent/features/nix/schemas.ts'
 import { serve } from '../../tools/api/fake-agent.ts'
-import type { ShareApi } from '../../tools/api/fake-share.ts'
-import { fakeShare } from '../../tools/api/fake-share.ts'
+import { fakeShare, type ShareApi } from '../../tools/api/fake-share.ts'
 import { plain, run, type Surroundings } from '../../tools/cli/capture.ts'
 
 function requester(replaced: Partial<ShareApi> = {}) {

@@ -1,8 +1,8 @@
 /** `agent image ls` follows the local API's pages, and `agent image history` shows whatever peers have claimed. */
 import { expect, it } from 'vitest'
-import type { ImageView } from '../../../../agent/features/oci/api.ts'
 import { listPages } from '../../../../agent/features/oci/commands/image.ts'
 import { Images, type ImagesDeps } from '../../../../agent/features/oci/images.ts'
+import type { ImageView } from '../../../../agent/features/oci/schemas.ts'
 
 it('shows a move whose time is beyond the range of dates', () => {
   const tags = { callOf: () => 'app', history: () => [{ moved: Number.MAX_SAFE_INTEGER }] }

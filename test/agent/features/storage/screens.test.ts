@@ -1,10 +1,11 @@
 /** What people see of the room that content takes: pins, what is here and why, and what was freed. */
 import { describe, expect, it } from 'vitest'
 import { AgentError } from '../../../../agent/base/error.ts'
-import type { ContentRequest, GcRequest, StorageApi } from '../../../../agent/features/storage/api.ts'
+import type { StorageApi } from '../../../../agent/features/storage/api.ts'
 import { contentTable } from '../../../../agent/features/storage/commands/content.ts'
 import { gcScreen } from '../../../../agent/features/storage/commands/gc.ts'
 import { pinTable } from '../../../../agent/features/storage/commands/pin.ts'
+import type { ContentRequest, GcRequest } from '../../../../agent/features/storage/schemas.ts'
 import { textWidth } from '../../../../agent/tools/cli/table.ts'
 import { serve } from '../../tools/api/fake-agent.ts'
 import {

@@ -1,7 +1,7 @@
 /** Which snapshot `db@WHAT` means, when members have chosen labels to confuse it. */
 import { expect, it } from 'vitest'
-import type { VolumeView } from '../../../../agent/features/volumes/api.ts'
 import { snapshotAt, snapshotNamed } from '../../../../agent/features/volumes/commands/moment.ts'
+import type { VolumeView } from '../../../../agent/features/volumes/schemas.ts'
 
 const nth = (count: number) => `0123456789abcdef-${count}`
 const volume = {

@@ -1,7 +1,8 @@
 /** An ImageApi with known answers: the part of fake-agent.ts that is about images. */
 
-import type { ImageApi, ImageView } from '../../../../agent/features/oci/api.ts'
+import type { ImageApi } from '../../../../agent/features/oci/api.ts'
 import { ociConf } from '../../../../agent/features/oci/client-conf.ts'
+import type { ImageView } from '../../../../agent/features/oci/schemas.ts'
 
 const image: ImageView = {
   name: 'home/team/app:1',

@@ -1,15 +1,15 @@
 /** The closed networks of the agent in fake-agent.ts: one that is called home, with three members. */
 
 import type { Audit } from '../../../../agent/engine/credentials/audit/audit.ts'
+import type { MembershipApi } from '../../../../agent/features/network-admin/api.ts'
+import type { AuditEntry } from '../../../../agent/features/network-admin/audit/schemas.ts'
+import type { PolicyView } from '../../../../agent/features/network-admin/policy/schemas.ts'
 import type {
   InvitationView,
-  MembershipApi,
   MemberView,
   NetworkDetail,
   SignerView,
-} from '../../../../agent/features/network-admin/api.ts'
-import type { AuditEntry } from '../../../../agent/features/network-admin/audit/api.ts'
-import type { PolicyView } from '../../../../agent/features/network-admin/policy/api.ts'
+} from '../../../../agent/features/network-admin/schemas.ts'
 
 const DAY_MS = 24 * 3_600_000
 /** Lifetimes are shown as what is left of them: in the middle of a minute, so that a slow test does not show another. */

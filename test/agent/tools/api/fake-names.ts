@@ -1,5 +1,5 @@
 /** A NamesApi with one name in use. */
-import type { NamesApi } from '../../../../agent/features/services/names/api.ts'
+import type { NamesApi } from '../../../../agent/features/services/names/schemas.ts'
 import { resolverConf } from '../../../../agent/features/services/names/start.ts'
 
 const names = [{ name: 'web.home.internal', address: '127.77.3.4', ports: [80, 8080], connections: 2 }]

@@ -1,7 +1,8 @@
 /** A ServiceApi that knows one service, offered by two nodes. */
 
 import { AgentError } from '../../../../agent/base/error.ts'
-import type { InstanceView, ServiceApi, ServiceDetail } from '../../../../agent/features/services/api.ts'
+import type { ServiceApi } from '../../../../agent/features/services/api.ts'
+import type { InstanceView, ServiceDetail } from '../../../../agent/features/services/schemas.ts'
 
 const PEER_ID = '12D3KooWHr4mLCHzdGsHY4y3rqTXo7PLQjzEaBCvqSoUiLiFq7q7'
 

@@ -1,5 +1,6 @@
 /** A ShareApi with known answers: the part of fake-agent.ts that is about what is given out in a network. */
-import type { NixApi, ShareMode } from '../../../../agent/features/nix/api.ts'
+import type { NixApi } from '../../../../agent/features/nix/api.ts'
+import type { ShareMode } from '../../../../agent/features/nix/schemas.ts'
 
 export type ShareApi = Pick<NixApi, 'share' | 'setShare'>
 

@@ -1,5 +1,6 @@
 /** A StorageApi with known answers: the part of fake-agent.ts that is about the room of content. */
-import type { ContentItem, ContentList, GcResult, PinView, StorageApi } from '../../../../agent/features/storage/api.ts'
+import type { StorageApi } from '../../../../agent/features/storage/api.ts'
+import type { ContentItem, ContentList, GcResult, PinView } from '../../../../agent/features/storage/schemas.ts'
 
 export const pin: PinView = {
   cid: 'bafyreigh2akiscaildcqabsyg3dfr6chu3fgpregiymsck7e7aqa4s52zy',

@@ -5,11 +5,11 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { AgentError } from '../../../../agent/base/error.ts'
 import { commands } from '../../../../agent/commands.ts'
-import type { ArtifactPart, UploadRequest } from '../../../../agent/features/artifacts/api.ts'
+import type { ArtifactPart, UploadRequest } from '../../../../agent/features/artifacts/schemas.ts'
 import { CommandLine } from '../../../../agent/tools/cli/command-line.ts'
 import { layoutNar } from '../../../../protocols/nar/write.ts'
-import type { AgentApi } from '../api/fake-agent.ts'
 import {
+  type AgentApi,
   artifact,
   blobOf,
   digestOf,

@@ -6,10 +6,10 @@ import { printable } from '../../../../base/printable.ts'
 import { readHeld } from '../../../../linux/files/held-path.ts'
 import { refuseCommonDirectory } from '../../../../linux/files/shared-directory.ts'
 import type { Session } from '../../../../tools/cli/command-line.ts'
-import type { BuildEvent, BuildRequest, Built, ContextReply } from '../api.ts'
 import { basesOf, confine } from '../containerfile.ts'
 import { PACKED_CONTAINERFILE, packContext, packFiles } from '../context.ts'
 import { DOCUMENTS } from '../documents.ts'
+import type { BuildEvent, BuildRequest, Built, ContextReply } from '../schemas.ts'
 
 /** Of all secrets of a build. In base64, they must fit into one request. */
 export const SECRETS_BYTES_MAX = 32 * 1024

@@ -25,7 +25,7 @@ import { AgentError } from '../../../../base/error.ts'
 import { createReceivedLink } from '../../../../linux/files/held-path.ts'
 import { showSize } from '../../../../tools/cli/measures.ts'
 import { ifSupported, type Kept, keptNameOf, setPermissions } from '../../commands/place.ts'
-import { BATCH_BLOBS_MAX } from '../api.ts'
+import { BATCH_BLOBS_MAX } from '../schemas.ts'
 import { type Directory, stampOf, unlessGone } from './directory.ts'
 import { type Content, idOf, type Receipts } from './receipts.ts'
 

@@ -6,7 +6,7 @@ import { hash } from 'node:crypto'
 import { type Block, blocksOf, type Entry, encodeTree, filesOf } from '../../../../../protocols/artifact/tree.ts'
 import { AgentError, reasonOf } from '../../../../base/error.ts'
 import type { Client } from '../../../../tools/api/client.ts'
-import type { SourceLine } from '../api.ts'
+import type { SourceLine } from '../schemas.ts'
 import { Directory } from './directory.ts'
 import { RECENT_BYTES_MAX } from './scan.ts'
 

@@ -1,6 +1,6 @@
 /** What people see of names: those in use, and the lines for resolvers. */
 import { describe, expect, it } from 'vitest'
-import type { NamesApi } from '../../../../../agent/features/services/names/api.ts'
+import type { NamesApi } from '../../../../../agent/features/services/names/schemas.ts'
 import { serve } from '../../../tools/api/fake-agent.ts'
 import { fakeNames, namesApi } from '../../../tools/api/fake-names.ts'
 import { run } from '../../../tools/cli/capture.ts'
