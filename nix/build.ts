@@ -89,12 +89,11 @@ export async function bundle(
   const { metafile } = await build({
     absWorkingDir: root,
     // The others are started by file name: see agent/engine/content/bulk/workers.ts, agent/engine/mesh/transports/quic-thread.ts,
-    // agent/tools/http/tls-thread.ts, agent/features/apps/vpc/gateway.ts, agent/features/apps/logs/keeper.ts, agent/features/volumes/open/command.ts and agent/system/helpers/state/state-work.ts.
+    // agent/features/apps/vpc/gateway.ts, agent/features/apps/logs/keeper.ts, agent/features/volumes/open/command.ts and agent/system/helpers/state/state-work.ts.
     entryPoints: {
       main: 'agent/main.ts',
       'bulk-worker': 'agent/engine/content/bulk/bulk-worker.ts',
       'quic-worker': 'agent/engine/mesh/transports/quic-worker.ts',
-      'tls-worker': 'agent/tools/http/tls-worker.ts',
       'update-process': 'agent/features/apps/files/update-process.ts',
       'gateway-process': 'agent/features/apps/vpc/gateway/gateway-process.ts',
       'keeper-process': 'agent/features/apps/logs/keeper/keeper-process.ts',

@@ -14,13 +14,12 @@ import { onAbort } from '../../base/abort.ts'
 import { mergeIn } from '../../base/chunks.ts'
 import { isMetadata } from '../../base/cloud-metadata.ts'
 import { decompressed } from '../../base/compression.ts'
-import { reasonOf } from '../../base/error.ts'
 import { addressesOf, type DialOptions, dialBy, LookupQueue } from '../../base/lookups.ts'
 import { isLoopbackName, pinnedHost } from '../../base/loopback-names.ts'
 import { parseUrl } from '../../base/parse-url.ts'
 import { isMetadataName } from '../../base/reserved-names.ts'
-import { type HttpProxy, proxyFor } from './proxies.ts'
-import { threadAgent } from './tls-thread.ts'
+import { proxyFor } from './proxies.ts'
+import { explained, type TlsRoute, tlsAgent } from './tls-agent.ts'
 
 /** As in the Fetch standard. */
 const REDIRECTS_MAX = 20
@@ -74,8 +73,8 @@ export const LOOP_ID = `undernet-${randomUUID()}`
 
 /** For each response, and for the connection that it is the latest of: what that had read before, and the size of the body so far. */
 const meters = new WeakMap<Socket | IncomingMessage, Meter>()
-/** By configured server, like their threads. */
-const tlsPools = new Map<string, Agent>()
+/** Made on first use, since loading TLS takes time. */
+let tlsPool: Agent | undefined
 /** By configured server, for its own host and those that it names. */
 const lookupQueues = new Map<string, LookupQueue>()
 type Meter = { earlierBytes: number; bodyBytes: number; pieces: number }
@@ -223,7 +222,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     const proxy = request.isDirect ? undefined : proxyFor(url)
     const failing = new AbortController()
     const dial = proxy ? dialBy((host) => addressesOf(pinnedHost(host))) : dialAmong(isAllowed, server, failing.signal)
-    const outgoing = begin(url, request, proxy, dial)
+    const outgoing = begin(url, request, { ...dial, proxy, abandoned: failing.signal })
     let incoming: IncomingMessage | undefined
     const fail = (error: Error) => {
       failing.abort(error)
@@ -243,11 +242,11 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
       if (socket.connecting) socket.prependOnceListener('connect', check)
       else check()
     })
-    outgoing.on('socket', (socket) => {
-      if (!socket.connecting) return
+    if (!outgoing.reusedSocket) {
       request.onConnecting?.(true)
-      socket.once('connect', () => request.onConnecting?.(false))
-    })
+      const connected = outgoing.protocol === 'https:' ? 'secureConnect' : 'connect'
+      outgoing.on('socket', (socket) => socket.once(connected, () => request.onConnecting?.(false)))
+    }
     outgoing.on('socket', limitIdle).on('socket', limitOverhead)
     let interim = 0
     outgoing.on(
@@ -265,8 +264,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
       if (failing.signal.aborted || incoming?.complete) return
       // The server had closed an idle connection. Each retry uses up one of those.
       if (incoming === undefined && outgoing.reusedSocket && isReset(error)) resolve(exchange(url, request))
-      // A host with several addresses fails with one error for each, and no message.
-      fail(error instanceof AggregateError ? new Error(reasonOf(error.errors[0]), { cause: error }) : error)
+      fail(explained(error))
     })
     outgoing.on('close', () => {
       clearTimeout(timer)
@@ -277,8 +275,8 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
   })
 }
 
-function begin(url: URL, request: OutboundRequest, proxy: HttpProxy | undefined, dial: DialOptions): ClientRequest {
-  const { method = 'GET', headers, namedBy: server = url } = request
+function begin(url: URL, { method = 'GET', headers }: OutboundRequest, route: TlsRoute): ClientRequest {
+  const { proxy } = route
   // HTTPS goes through a tunnel, whereas the proxy reads a plain request and passes it on.
   const isPassedOn = proxy !== undefined && url.protocol === 'http:'
   const next = isPassedOn ? new URL(proxy.origin) : url
@@ -287,19 +285,20 @@ function begin(url: URL, request: OutboundRequest, proxy: HttpProxy | undefined,
         path: url.origin + url.pathname + url.search,
         headers: { ...headers, ...proxy.headers, host: url.host },
         servername: proxy.servername,
+        proxy: undefined,
       }
-    : { headers, proxy }
+    : { headers }
   // Importing node:http as an ES module loads all of undici. It rejects every other protocol.
   const client = process.getBuiltinModule(next.protocol === 'https:' ? 'node:https' : 'node:http')
-  return client.request(next, { method, ...options, ...dial, agent: agentFor(next, method, server) })
+  return client.request(next, { method, ...route, ...options, agent: agentFor(next, method) })
 }
 
 /** A POST cannot be repeated, so it never risks a pooled connection. */
-function agentFor({ protocol }: URL, method: string, { origin }: URL): Agent | false | undefined {
+function agentFor({ protocol }: URL, method: string): Agent | false | undefined {
   if (protocol !== 'https:') return method === 'POST' ? false : undefined
-  if (method === 'POST') return threadAgent(origin)
-  if (!tlsPools.has(origin)) tlsPools.set(origin, threadAgent(origin, POOL))
-  return tlsPools.get(origin)
+  if (method === 'POST') return tlsAgent()
+  tlsPool ??= tlsAgent(POOL)
+  return tlsPool
 }
 
 function dialAmong(isAllowed: (address: string) => boolean, { origin }: URL, signal: AbortSignal): DialOptions {

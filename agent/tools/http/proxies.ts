@@ -1,6 +1,6 @@
 /**
- * Chooses the HTTP proxy for a request to an external server, from the variables that Podman and Nix read: https_proxy, http_proxy and no_proxy,
- * each also in upper case. Node's own support is part of connections that the agent replaces (tls-thread.ts), and knows no address ranges.
+ * Chooses the HTTP proxy for a request to an external server, from the variables that Podman and Nix read: https_proxy,
+ * http_proxy and no_proxy, each also in upper case. Node's own support knows no address ranges in no_proxy.
  */
 import { BlockList, isIP } from 'node:net'
 import { unescape as percentDecoded } from 'node:querystring'

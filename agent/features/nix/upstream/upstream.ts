@@ -13,7 +13,6 @@ import { AgentError, reasonOf } from '../../../base/error.ts'
 import { parseUrl } from '../../../base/parse-url.ts'
 import { seemsToHaveToken } from '../../../tools/config/url-token.ts'
 import { type OutboundRequest, type OutboundResponse, PROGRESS_BYTES_MIN, send } from '../../../tools/http/outbound.ts'
-import { threadReady } from '../../../tools/http/tls-thread.ts'
 import { type ForeignNarinfo, NARINFO_BYTES_MAX } from '../formats/narinfo.ts'
 import { AnswerClock } from './answer-clock.ts'
 import type { Netrc } from './netrc.ts'
@@ -197,8 +196,6 @@ export class Upstream implements Disposable {
   }
 
   async #ask(file: string, signal: AbortSignal, withLogin: boolean): Promise<string | undefined> {
-    // If it cannot start, the request fails for the same reason.
-    await threadReady(new URL(this.url)).catch(() => undefined)
     using timing = this.#clock.start(this.#narinfoMs)
     const { timeout, onConnecting } = timing
     const { signal: given } = this.#waiting

@@ -1,17 +1,13 @@
 /** The client for external servers over HTTPS: certificates are checked, and a broken connection costs one request. */
 import { execFile, execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
-import { once } from 'node:events'
 import { mkdtempDisposableSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { getCACertificates, setDefaultCACertificates, TLSSocket } from 'node:tls'
+import { getCACertificates, setDefaultCACertificates, type TLSSocket } from 'node:tls'
 import { promisify } from 'node:util'
-import type { Worker } from 'node:worker_threads'
 import { beforeAll, describe, expect, it, vi } from 'vitest'
-import { AnswerClock } from '../../../../agent/features/nix/upstream/answer-clock.ts'
-import { Upstream } from '../../../../agent/features/nix/upstream/upstream.ts'
 import { type OutboundRequest, send } from '../../../../agent/tools/http/outbound.ts'
 import { until } from '../../../support/agents.ts'
 import { needs } from '../../../support/needs.ts'
@@ -57,40 +53,11 @@ describe('an HTTPS server', needs('openssl'), () => {
     await expect(get(other.url)).rejects.toThrow('does not match')
   })
 
-  it('has its certificates read in another thread, so that they cannot block this one', async () => {
-    using server = await rawServer((socket) => socket.end(OK), trusted)
-    using connect = vi.spyOn(TLSSocket.prototype, 'connect')
-    expect(await get(server.url)).toBe('ok')
-    expect(connect).not.toHaveBeenCalled()
-  })
-
-  it('has its own thread, also for the hosts that it names, and fails alone if that crashes', async () => {
-    using honest = await rawServer((socket) => socket.write(OK), trusted)
-    using named = await rawServer(() => undefined, trusted)
-    using hostile = await rawServer(
-      (socket) => socket.write(`HTTP/1.1 302 Found\r\nlocation: ${named.url.href}\r\ncontent-length: 0\r\n\r\n`),
-      trusted,
-    )
-    await get(honest.url)
-    const started = once(process, 'worker')
-    const failed = expect(get(hostile.url)).rejects.toThrow('its TLS thread has crashed')
-    await until(() => named.sockets.size === 1, { what: 'the redirect is followed' })
-    await ((await started)[0] as Worker).terminate()
-    await failed
-    expect(honest.sockets.size).toBe(1)
-    expect(await get(honest.url)).toBe('ok')
-  })
-
-  it('is not timed as a Nix cache until its thread has started', async () => {
-    using server = await rawServer((socket) => socket.end('HTTP/1.1 404 No\r\n\r\n'), trusted)
-    using cache = new Upstream(server.url.href, { narinfoMs: 30_000, slowMs: 30_000 })
-    using timeout = vi.spyOn(AnswerClock.prototype, 'start')
-    const started = once(process, 'worker')
-    const answer = cache.narinfo('0'.repeat(32), signal)
-    await started
-    expect(timeout).not.toHaveBeenCalledWith(30_000)
-    expect(await answer).toBeUndefined()
-    expect(timeout).toHaveBeenCalledWith(30_000)
+  it('counts as connecting until its handshake is complete, and not when it is asked again', async () => {
+    using server = await rawServer((socket) => socket.write(OK), trusted)
+    const onConnecting = vi.fn()
+    for (const _ of ['new', 'pooled']) await get(server.url, { onConnecting })
+    expect(onConnecting.mock.calls).toEqual([[true], [false]])
   })
 
   it('loses a connection that it has declared closed', async () => {
@@ -140,7 +107,7 @@ describe('an HTTPS server', needs('openssl'), () => {
     const SSL_CERT_FILE = join(directory.path, 'ca.pem')
     writeFileSync(SSL_CERT_FILE, pem)
     const script = `
-      const { send } = await import('./agent/outbound.ts')
+      const { send } = await import('./agent/tools/http/outbound.ts')
       console.log((await send(new URL('${server.url.href}'), { signal: AbortSignal.timeout(60_000) })).status)
       process.exit()`
     const { stdout } = await promisify(execFile)(process.execPath, ['--input-type=module', '--eval', script], {
@@ -166,14 +133,6 @@ describe('an HTTPS server', needs('openssl'), () => {
     )
     for (let at = 0; at < OK.length; at++) await expect(get(new URL(`/${at}`, server.url))).rejects.toThrow()
     expect(await get(new URL(`/${OK.length}`, server.url))).toBe('ok')
-  })
-
-  it('is cut off when it sends tiny records without end', async () => {
-    using server = await rawServer(async (socket) => {
-      while (!socket.destroyed) await new Promise((resolve) => socket.write('\n', () => setImmediate(resolve)))
-    }, trusted)
-    await expect(get(server.url)).rejects.toThrow('too much TLS or HTTP overhead')
-    await until(() => server.sockets.size === 0, { what: 'the connection is closed' })
   })
 
   it('may send much in records of one packet each, to a slow reader', async () => {

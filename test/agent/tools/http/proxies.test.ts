@@ -146,6 +146,18 @@ describe('a request', needs('openssl'), () => {
     await expect(get('https://a.cache.test')).rejects.toThrow(/proxy http:\/\/127.0.0.1:\d+ failed: .*ECONNREFUSED/)
   })
 
+  it('closes its connection to a proxy that does not answer', async () => {
+    using proxy = await rawServer(() => undefined)
+    vi.stubEnv('https_proxy', proxy.url.origin)
+    vi.stubEnv('no_proxy', '')
+    const leaving = new AbortController()
+    const asking = get('https://c.cache.test', { signal: leaving.signal })
+    await expect.poll(() => proxy.sockets.size).toBe(1)
+    leaving.abort(new Error('gone'))
+    await expect(asking).rejects.toThrow('gone')
+    await expect.poll(() => proxy.sockets.size).toBe(0)
+  })
+
   it('follows no redirect to this machine', async () => {
     using local = await rawServer((socket) => socket.end(responseWith(Buffer.from('secret'))))
     const redirect = (host: string) => `HTTP/1.1 302 Found\r\nlocation: http://${host}:${local.url.port}\r\n\r\n`
