@@ -13,7 +13,6 @@ import { Readable } from 'node:stream'
 import { constants, createBrotliDecompress, createGunzip, createInflate, createZstdDecompress } from 'node:zlib'
 import { onAbort } from './abort.ts'
 import { AgentError, reasonOf } from './error.ts'
-import { cutAtZstdFrames } from './zstd-frames.ts'
 
 export type Compression = 'none' | 'gzip' | 'br' | 'zstd' | 'xz'
 
@@ -34,8 +33,6 @@ const XZ_MEMORY_BYTES_MAX = 80 * 1024 * 1024
 /** How far input may exceed output: more than a decoder reads ahead, and than any format adds to random data. */
 const EXCESS = { bytes: 2 * 1024 * 1024, share: 1 / 8 }
 const PIECE_BYTES_MAX = 128 * 1024
-/** What a zstd frame counts for on top of its length, since each is a job for the thread pool. Attic's smallest hold 16 KiB. */
-const FRAME_BYTES = 512
 /** 8 MiB, the largest window of zstd as a content encoding (RFC 9659). */
 const HTTP_WINDOW_LOG_MAX = 23
 /** The last bytes of every xz stream. */
@@ -72,9 +69,8 @@ export async function* decompressed(
     failure ??= new AgentError('corrupt', 'the compressed data is mostly padding')
     throw failure as Error
   }
-  const pieces = compression.endsWith('zstd') ? cutAtZstdFrames(input, () => spend(FRAME_BYTES)) : input
   // Object mode preserves the chunk boundaries.
-  const source = Readable.from(counted(pieces, spend), { highWaterMark: 1 })
+  const source = Readable.from(counted(input, spend), { highWaterMark: 1 })
   // The source may still fail after its reader has left.
   source.on('error', () => undefined)
   try {

@@ -49,7 +49,6 @@ it('reads zstd frames of every shape, wherever the chunks end', async () => {
 
 it.each<[string, Compression, Buffer, Buffer]>([
   ['skippable frames', 'zstd', Buffer.alloc(0), Buffer.from('502a4d1800000000', 'hex')],
-  ['frames of 100 bytes', 'zstd', Buffer.alloc(0), zstdCompressSync(Buffer.alloc(100))],
   ['empty blocks', 'zstd', Buffer.from('28b52ffd0000', 'hex'), Buffer.alloc(3)],
   ['empty members', 'gzip', Buffer.alloc(0), gzipSync('')],
   ['zeros', 'xz', Buffer.alloc(0), Buffer.alloc(4)],
