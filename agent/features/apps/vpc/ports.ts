@@ -122,7 +122,7 @@ export class Ports implements AsyncDisposable {
       audit.append({ event: 'access.refused', network: network.name, peerId, name, why: decision.missing })
       return refuse(tunnel, { error: 'refused', why: decision.missing })
     }
-    using room = router.flows.reserve({ network: network.name, peerId, service: request.app, stream: tunnel })
+    using room = router.flows.reserve()
     if (room === undefined) return refuse(tunnel, { error: 'limit', why: 'this node has too many tunnels' })
     let socket: Socket
     try {

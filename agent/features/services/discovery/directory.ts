@@ -8,7 +8,7 @@ import { takeTurn } from '../../../tools/http/user-turns.ts'
 import { serviceName } from '../internal-names.ts'
 import type { Listed } from '../names/name-listeners.ts'
 import { type Instance, isUsable, preferAllowed, type Resolved, type ServiceNames } from '../services.ts'
-import { chosenInstances, chosenServices, type DelegateOf } from './listing.ts'
+import { ENDPOINTS_MAX, listedServices } from './listing.ts'
 
 export type Endpoint = Listed & { instance: Instance }
 export type Service = {
@@ -30,7 +30,6 @@ type Init = {
   hold: (name: string) => Promise<Listed | undefined>
   /** Zone of this node in a network. */
   zoneIn: (network: string) => string | undefined
-  delegateOf: DelegateOf
   /** Called for each list, with the services for which it had no room. */
   onListed: (leftOut: Resolved[]) => void
 }
@@ -53,11 +52,11 @@ export class Directory {
 
   /** Sorted by name, and short enough for one request to name them all. */
   list(): Service[] {
-    const { services, delegateOf, onListed } = this.#init
+    const { services, onListed } = this.#init
     const all = services.list().flatMap((resolved) => streamsOf(resolved) ?? [])
-    const chosen = new Set(chosenServices(all, delegateOf))
-    onListed(all.filter((one) => !chosen.has(one)))
-    return Array.from(chosen, serviceOf).sort((a, b) => (a.name < b.name ? -1 : 1))
+    const listed = listedServices(all)
+    onListed(all.slice(listed.length))
+    return listed.map(serviceOf).sort((a, b) => (a.name < b.name ? -1 : 1))
   }
 
   /** Accepts any form of the name. Undefined if no member offers the service. */
@@ -77,7 +76,7 @@ export class Directory {
   /** Starts listening for a service's instances and returns their addresses. Omits instances whose port could not be bound. */
   async endpointsOf({ instances }: Service): Promise<Endpoint[]> {
     const endpoints: Endpoint[] = []
-    for (const instance of chosenInstances(instances, this.#init.delegateOf)) {
+    for (const instance of instances.slice(0, ENDPOINTS_MAX)) {
       if (!(await this.#isWantedNextTurn())) break
       const held = await this.#init.hold(serviceName(instance))
       if (held !== undefined) endpoints.push({ instance, ...held })

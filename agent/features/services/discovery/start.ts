@@ -2,7 +2,6 @@
 
 import { reasonOf } from '../../../base/error.ts'
 import type { Context } from '../../../engine/context.ts'
-import { delegateShareOf } from '../../../engine/mesh/limits/yielding.ts'
 import type { Part } from '../../../feature.ts'
 import type { Warning } from '../../../tools/api/schemas.ts'
 import type { LoopbackNames } from '../names/names.ts'
@@ -13,7 +12,7 @@ import { registerDiscoveryRoutes } from './routes.ts'
 import type { XdsServer } from './xds-server.ts'
 
 type Deps = {
-  router: Pick<Router, 'services' | 'get' | 'lastingName' | 'memberIn'>
+  router: Pick<Router, 'services' | 'get' | 'lastingName'>
   names: Pick<LoopbackNames, 'holdListed'>
 }
 
@@ -24,10 +23,6 @@ export function startDiscovery({ log }: Context, { router, names }: Deps): Part 
     lastingName: (name) => router.lastingName(name),
     hold: (name) => names.holdListed(name),
     zoneIn: (network) => router.get(network)?.zone(),
-    delegateOf({ network, peerId }) {
-      const member = router.memberIn(network, peerId)
-      return member && delegateShareOf(member.chain)
-    },
     onListed(leftOut) {
       warnings = leftOutWarnings(leftOut)
     },

@@ -162,7 +162,7 @@ export class Acceptor implements AsyncDisposable {
     if ('error' in decided) return refuse(tunnel, decided)
     const { offer, member, rule } = decided
     const { membership, flows, linkOf, nameOf } = this.#options
-    using room = flows.reserve({ network: membership.name, peerId, service: request.service, stream: tunnel })
+    using room = flows.reserve()
     if (room === undefined) return refuse(tunnel, { error: 'limit', why: 'this node has too many tunnels' })
     const link = linkOf(peerId)
     const flow = {

@@ -3,7 +3,7 @@
  * the audit log when they close.
  */
 
-import { largestGroup, overflowOf } from '../../../base/largest-group.ts'
+import { overflowOf } from '../../../base/largest-group.ts'
 import type { Log } from '../../../base/log.ts'
 import type { AuditFields } from '../../../engine/credentials/audit/audit-events.ts'
 
@@ -50,9 +50,6 @@ export type Flow = {
   }
 }
 export type OpenFlow = Flow & { readonly openedMs: number }
-type Caller = Pick<Flow, 'network' | 'peerId'>
-/** An incoming tunnel, which may still be connecting to its application. */
-type Incoming = Caller & Pick<Flow, 'service'> & { stream: Pick<Flow['stream'], 'activeMs' | 'destroy'> }
 
 /** Totals since the agent started. */
 export type FlowTotal = { opened: number; sentBytes: number; receivedBytes: number }
@@ -61,7 +58,8 @@ export class Flows implements Disposable {
   readonly #audit: { append(fields: AuditFields): void }
   readonly #log: Pick<Log, 'warn'>
   readonly #flows = new Set<OpenFlow>()
-  readonly #incoming = new Set<Incoming>()
+  /** Incoming flows, and reservations for those that are still connecting to their applications. */
+  readonly #incoming = new Set<object>()
   /** Flows that receive in bulk or have stalled while doing so, with the time at which each last asked for its share. */
   readonly #busy = new Map<OpenFlow, number>()
   /** Totals of closed flows. */
@@ -77,11 +75,12 @@ export class Flows implements Disposable {
     this.#timer = setInterval(() => this.#check(), CHECK_MS).unref()
   }
 
-  /** Holds room for an incoming tunnel while it connects to its application. Undefined if there is none, and the caller has its share. */
-  reserve(tunnel: Incoming): Disposable | undefined {
-    if (this.#incoming.size >= FLOWS_MAX && !this.#makeRoom(tunnel)) return undefined
-    this.#incoming.add(tunnel)
-    return { [Symbol.dispose]: () => void this.#incoming.delete(tunnel) }
+  /** Holds room for an incoming tunnel while it connects to its application. Undefined if there is no room. */
+  reserve(): Disposable | undefined {
+    if (this.#incoming.size >= FLOWS_MAX) return undefined
+    const reservation: Disposable = { [Symbol.dispose]: () => void this.#incoming.delete(reservation) }
+    this.#incoming.add(reservation)
+    return reservation
   }
 
   /** Oldest first. */
@@ -117,21 +116,6 @@ export class Flows implements Disposable {
   [Symbol.dispose](): void {
     clearInterval(this.#timer)
     for (const flow of this.list()) this.#closed(flow)
-  }
-
-  /** Resets the longest idle tunnel of the member with the most. Networks are compared first, since one can admit any number of keys. */
-  #makeRoom(caller: Caller): boolean {
-    const networks = Map.groupBy(this.#incoming, ({ network }) => network)
-    const own = networks.get(caller.network) ?? []
-    const other = aboveShare(networks, own.length)
-    const members = Map.groupBy(other ?? own, ({ peerId }) => peerId)
-    const held = other ? largestGroup(members) : aboveShare(members, members.get(caller.peerId)?.length ?? 0)
-    const [idlest] = (held ?? []).sort((a, b) => a.stream.activeMs - b.stream.activeMs)
-    if (idlest === undefined) return false
-    this.#log.warn({ service: idlest.service, peerId: idlest.peerId }, 'tunnel.evicted')
-    idlest.stream.destroy(new Error('this node has too many tunnels'))
-    this.#incoming.delete(idlest)
-    return true
   }
 
   #shareOf(flow: OpenFlow): number {
@@ -179,12 +163,6 @@ export class Flows implements Disposable {
     const { sentBytes, receivedBytes } = stream
     this.#audit.append({ event, network, service, peerId, name, path, rule, flows: 1, sentBytes, receivedBytes })
   }
-}
-
-/** The largest group, if it can give one up to a group of `count` without becoming the smaller of the two. */
-function aboveShare<One>(groups: Map<string, One[]>, count: number): One[] | undefined {
-  const most = largestGroup(groups)
-  return most.length >= count + 2 ? most : undefined
 }
 
 function addTo(total: FlowTotal, { sentBytes, receivedBytes }: Flow['stream']): void {

@@ -3,7 +3,6 @@ import { Directory } from '../../../../../agent/features/services/discovery/dire
 import type { Resolved } from '../../../../../agent/features/services/services.ts'
 import { FakeServices } from '../fake-services.ts'
 
-/** An instance's label `delegate` stands for the issuer of its member. */
 export function fakeDirectory(zone?: string) {
   const services = new FakeServices()
   const held = new Set<string>()
@@ -17,7 +16,6 @@ export function fakeDirectory(zone?: string) {
       return name.startsWith('taken.') || port === undefined ? undefined : { address: '127.0.0.1', port }
     },
     zoneIn: () => zone,
-    delegateOf: ({ labels }) => labels.delegate,
     onListed: (leftOut) => void Object.assign(listed, { leftOut }),
   })
   return { services, directory, held, listed }

@@ -130,26 +130,8 @@ describe('open tunnels', () => {
 
   it('are so many at most', () => {
     for (let nth = 0; nth < 4_096; nth++) flows.add(flow(new FakeStream()))
-    expect(flows.reserve(flow(new FakeStream()))).toBeUndefined()
+    expect(flows.reserve()).toBeUndefined()
     expect(flows.cut(({ service }) => service === 'web', 'enough')).toBe(4_096)
-    expect(flows.reserve(flow(new FakeStream()))).toBeDefined()
-  })
-
-  it.each([
-    ['member', (nth: number) => ({ network: 'home', peerId: `greedy-${Math.min(1, nth % 3)}` })],
-    ['network', (nth: number) => ({ network: 'club', peerId: `made-up-${Math.max(2, nth)}` })],
-  ])('of the greediest %s give way to a newcomer, the longest idle first', (_, callerOf) => {
-    const streams = Array.from({ length: 4_096 }, (_, nth) => Object.assign(new FakeStream(), { activeMs: nth }))
-    for (const [nth, stream] of streams.entries()) flows.add(flow(stream, nth === 0 ? {} : callerOf(nth)))
-    expect(flows.reserve(flow(new FakeStream(), { peerId: 'laptop' }))).toBeDefined()
-    expect(flows.reserve(flow(new FakeStream(), callerOf(1)))).toBeUndefined()
-    expect(streams.filter(({ destroyed }) => destroyed)).toEqual([streams[1]])
-  })
-
-  it('give way while they are still connecting to a stalled application', () => {
-    const streams = Array.from({ length: 4_096 }, () => new FakeStream())
-    for (const stream of streams) flows.reserve(flow(stream))
-    expect(flows.reserve(flow(new FakeStream(), { peerId: 'laptop' }))).toBeDefined()
-    expect(streams.filter(({ destroyed }) => destroyed)).toHaveLength(1)
+    expect(flows.reserve()).toBeDefined()
   })
 })

@@ -335,13 +335,11 @@ describe('the limits on tunnels', () => {
     const pear = await mesh.member('pear', { web: { port: (await application()).port } })
     const apple = await mesh.member('apple')
     apple.instances.push(instanceOf({ peerId: 'pear' }))
-    const stream = { activeMs: 0, destroy: () => undefined }
-    const reserve = () => pear.flows.reserve({ network: 'home', peerId: 'apple', service: 'web', stream })
-    for (let nth = 1; nth < FLOWS_MAX; nth++) reserve()
+    for (let nth = 1; nth < FLOWS_MAX; nth++) pear.flows.reserve()
     const tries = await Promise.allSettled([1, 2, 3].map(() => apple.dialer.open(WEB, signal)))
     expect(tries.filter(({ status }) => status === 'fulfilled')).toHaveLength(1)
     pear.flows.cut(() => true, 'enough')
-    await wait('there is room again', () => reserve() !== undefined)
+    await wait('there is room again', () => pear.flows.reserve() !== undefined)
   })
 
   it('tell an idle local tunnel from an older one that is in use', async () => {
