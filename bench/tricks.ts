@@ -34,11 +34,6 @@ const MEASURE_MS = scaled(100_000)
 const TRICKS: Record<string, { file: string; from: RegExp; to: string }> = {
   nothing: { file: 'agent/main.ts', from: /$/, to: '' },
   'quick-channel': { file: 'agent/engine/mesh/stack.ts', from: /\b(quick|thrifty)\(/g, to: '((make) => make)(' },
-  'evp-cipher': {
-    file: 'agent/engine/mesh/transports/noise-cipher.ts',
-    from: /passedBytes >= BULK_BYTES_MIN/,
-    to: 'false',
-  },
   'give-back': { file: 'agent/linux/memory.ts', from: /buffer\.transfer\(0\)/, to: 'return' },
   'steady-socket': {
     file: 'agent/features/services/tunnels/acceptor.ts',

@@ -162,9 +162,7 @@ export class Records implements Disposable {
       },
     })
     this.#writes = new StrangersWrites({
-      isExempt: (publisher) => this.isClosed || isSame(publisher, this.publisher),
-      isKnown: (publisher) => this.tierOf(publisher) > 0,
-      groupOf: (publisher) => options.groupOf?.(publisher),
+      isExempt: (publisher) => this.isClosed || isSame(publisher, this.publisher) || this.isMember(publisher),
       now: this.now,
       log: this.#log,
     })
@@ -199,13 +197,9 @@ export class Records implements Disposable {
     const outcomes: Acceptance[] = []
     const end = turn && { ms: performance.now() + turn.ms, bytes: this.#removedBytes + turn.removedBytes }
     const isOver = () => end && outcomes.length > 0 && (performance.now() >= end.ms || this.#removedBytes >= end.bytes)
-    // One publisher's reserve must not pay for another's records.
-    for (const batch of this.#writes.usesReserves ? list.map((bytes) => [bytes]) : [list]) {
-      if (isOver()) break
-      this.#commit((changes) => {
-        for (const bytes of batch) if (!isOver()) outcomes.push(this.#accept(bytes, changes))
-      })
-    }
+    this.#commit((changes) => {
+      for (const bytes of list) if (!isOver()) outcomes.push(this.#accept(bytes, changes))
+    })
     for (const outcome of outcomes) this.#received.set(outcome, (this.#received.get(outcome) ?? 0) + 1)
     return outcomes
   }
@@ -597,8 +591,6 @@ export class Records implements Disposable {
     // A record makes room for itself, at its sender's cost, so the store cannot outgrow the sweep, which evicts the rest.
     this.#evictUntil(end, () => this.#bounds.surplusOf(publisher, this.#tables.shelfOf(kind)), changes)
     for (const leaving of this.#bounds.stored(record, this.now())) this.#positions.changed(leaving)
-    // Strangers decide what their eviction costs, so a reserve does not pay for it. It is too small to outgrow the sweep.
-    if (this.#writes.isReservePaying) return
     this.#evictUntil(end, () => (this.#bounds.isOverfull ? this.#bounds.nextEvicted() : undefined), changes)
   }
 

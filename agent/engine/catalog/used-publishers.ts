@@ -1,6 +1,6 @@
 /**
  * The peers that were of use: the publishers in the open network whose content this node has most recently fetched by name. They come before strangers
- * in a full store (bounds.ts), as sources, and when slots are short (mesh/limits/reserve.ts). So nothing that a peer can bring about may add it here.
+ * in a full store (bounds.ts), and as sources. So nothing that a peer can bring about may add it here.
  *
  * Known gap: a stranger who overloads the store can tell which keys still get through, and so which are on this list.
  */

@@ -129,11 +129,10 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   }
   const pieces = stack.use(await PieceServer.start(server))
   const hosts = [...new Set(config.listen.flatMap((address) => /^\/ip[46]\/([^/]+)\/tcp\//.exec(address)?.[1] ?? []))]
-  const peers = { isMember, networkOf, wasOfUse: host.wasOfUse, hostOf }
   const bulkServer =
     port === undefined
       ? undefined
-      : stack.use(await BulkServer.start({ streams, pieces, ...peers, turn, handshake, hosts, port, log }))
+      : stack.use(await BulkServer.start({ streams, pieces, isMember, hostOf, turn, handshake, hosts, port, log }))
 
   const passThrough = stack.use(new PassThrough(fetching))
   const gives = (digest: Digest, network: string) =>

@@ -9,9 +9,8 @@ import { withTimeout } from '../../base/abort.ts'
 import { limitLeftover } from '../../linux/sockets/socket-buffers.ts'
 import { hostIn, isOurs, rangeOf } from './addresses.ts'
 import type { Gate } from './admission/gate.ts'
-import { type Claimant, reservedAmong } from './limits/reserve.ts'
 import { isDelivering, type Standing } from './limits/served-streams.ts'
-import { type Holder, overShare, yielding } from './limits/yielding.ts'
+import { type Holder, yielding } from './limits/yielding.ts'
 import type { Liveness } from './liveness.ts'
 import { isRelayed, relayIn } from './relay/relay-transport.ts'
 
@@ -57,8 +56,7 @@ export type ConnectionsInit = {
   liveness: Pick<Liveness, 'rttMs' | 'isAlive' | 'activeMs'>
   /** Whether the connection was hole-punched. */
   isPunched: (connection: Connection) => boolean
-  gate: Pick<Gate, 'isMember' | 'networkOf'>
-  wasOfUse: (peerId: string) => boolean
+  gate: Pick<Gate, 'isMember'>
   isBootstrap: (peerId: string) => boolean
   maxPeers: number
 }
@@ -68,18 +66,16 @@ export class Connections {
   readonly #liveness: ConnectionsInit['liveness']
   readonly #isPunched: ConnectionsInit['isPunched']
   readonly #gate: ConnectionsInit['gate']
-  readonly #wasOfUse: ConnectionsInit['wasOfUse']
   readonly #isBootstrap: ConnectionsInit['isBootstrap']
   readonly #eachWayMax: number
   /** Evicted connections, which report 'open' until their streams have closed. */
   readonly #leaving = new WeakSet<Connection>()
 
-  constructor({ node, liveness, isPunched, gate, wasOfUse, isBootstrap, maxPeers }: ConnectionsInit) {
+  constructor({ node, liveness, isPunched, gate, isBootstrap, maxPeers }: ConnectionsInit) {
     this.#node = node
     this.#liveness = liveness
     this.#isPunched = isPunched
     this.#gate = gate
-    this.#wasOfUse = wasOfUse
     this.#isBootstrap = isBootstrap
     this.#eachWayMax = Math.max(EACH_WAY_MAX_LEAST, maxPeers * EACH_WAY_FACTOR)
   }
@@ -103,9 +99,9 @@ export class Connections {
   }
 
   /**
-   * Call when a peer connects: evicts another of its direction if there are too many. Members and strangers are counted separately, so strangers can
-   * never lock out a member, and networks get equal shares. Peers that were of use have a reserve among the strangers. Dialled strangers count too, since they can bring a dial about;
-   * dialled members and bootstraps are left to the connection manager.
+   * Call when a peer connects: evicts another of its direction if there are too many. Members and strangers are counted
+   * separately, so strangers can never lock out a member. Dialled strangers count too, since they can bring a dial
+   * about. Dialled members and bootstraps are left to the connection manager.
    */
   makeRoomFor(newcomer: Connection): void {
     const { direction } = newcomer
@@ -122,10 +118,7 @@ export class Connections {
       .filter(({ remotePeer }) => direction === 'inbound' || !this.#isBootstrap(remotePeer.toString()))
     if (others.length < this.#eachWayMax) return
     const holders = others.map((connection) => this.#holderOf(connection))
-    const reserved = reservedAmong(holders, this.#eachWayMax)
-    const { group, network } = this.#holderOf(newcomer)
-    const alike = holders.filter((one) => !reserved.has(one) && one.network === network)
-    const leaving = (yielding(overShare(holders, network), group) ?? yielding(alike, group))?.connection
+    const leaving = yielding(holders, groupOf(newcomer))?.connection
     if (leaving === undefined) return
     this.#leaving.add(leaving)
     const signal = AbortSignal.timeout(CLOSING_MS_MAX)
@@ -162,7 +155,7 @@ export class Connections {
     return this.#gate.isMember(connection.remotePeer.toString()) ? isBusy(connection) : isInUse(connection)
   }
 
-  #holderOf(connection: Connection): Holder & Claimant & { connection: Connection } {
+  #holderOf(connection: Connection): Holder & { connection: Connection } {
     const openedMs = connection.timeline.open - performance.timeOrigin
     const activeMs = this.#isActive(connection)
       ? performance.now()
@@ -171,9 +164,7 @@ export class Connections {
       connection,
       group: groupOf(connection),
       host: hostIn(connection.remoteAddr),
-      network: this.#gate.networkOf(connection.remotePeer.toString()),
       activeMs,
-      wasOfUse: this.#wasOfUse(connection.remotePeer.toString()),
     }
   }
 

@@ -72,7 +72,7 @@ export type HostOptions = {
   taken?: StackOptions['taken']
   mdns: boolean
   /** Admits peers. The caller disposes it. */
-  gate: Pick<Gate, 'secure' | 'streamed' | 'gater' | 'service' | 'isMember' | 'networkOf' | 'revocationTest'>
+  gate: Pick<Gate, 'secure' | 'streamed' | 'gater' | 'service' | 'isMember' | 'revocationTest'>
   /** Whether to take part in the open network. Otherwise there is neither a DHT nor gossip here. */
   open: boolean
   /** Earlier addresses of members, which get priority when many peers connect. */
@@ -93,9 +93,7 @@ export class Host implements Streams, AsyncDisposable {
   readonly peerId: string
   /** Whether a connected peer shares a closed network with this node. */
   readonly isMember: (peerId: string) => boolean
-  /** See `Gate.networkOf`. */
-  readonly networkOf: (peerId: string) => string | undefined
-  /** Whether a peer is in the tier between members and strangers: see limits/reserve.ts. */
+  /** Whether the user has fetched a stranger's content by name: see catalog/used-publishers.ts. */
   readonly wasOfUse = (peerId: string): boolean => this.#wasOfUse(peerId) && !this.isMember(peerId)
   readonly #node: Libp2p<Services>
   readonly #log: Log
@@ -137,7 +135,6 @@ export class Host implements Streams, AsyncDisposable {
   ) {
     this.peerId = node.peerId.toString()
     this.isMember = gate.isMember
-    this.networkOf = gate.networkOf
     this.#node = node
     this.relayTransport = relayTransport
     this.#liveness = liveness
@@ -145,13 +142,12 @@ export class Host implements Streams, AsyncDisposable {
     this.#identifying = new Identifying({ ask: (connection, how) => identify.identify(connection, how), log })
     this.quic = quic
     const isPunched = (connection: Connection) => quic?.isPunched(connection) === true
-    const [wasOfUse, isBootstrap] = [this.wasOfUse, (peerId: string) => this.#isBootstrap(peerId)]
-    this.#connections = new Connections({ node, liveness, gate, wasOfUse, isBootstrap, isPunched, maxPeers })
+    const isBootstrap = (peerId: string) => this.#isBootstrap(peerId)
+    this.#connections = new Connections({ node, liveness, gate, isBootstrap, isPunched, maxPeers })
     const isDirect = (peer: PeerId) => this.#connections.isDirect(peer)
     const announced = (peerId: string) => this.#announced(peerId)
     this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, hearsay: this.#hearsay, announced, log })
     this.#strangersTime = strangersTime
-    strangersTime.wasOfUse = wasOfUse
     this.#bufferTotals = new BufferTotals(gate, log)
     this.#log = log
   }
@@ -197,7 +193,7 @@ export class Host implements Streams, AsyncDisposable {
       isAlive: (connection, waitMs) => liveness.isAlive(connection, waitMs),
     })
     const host = new Host(node, relays, quic, liveness, strangersTime, options)
-    host.#listenTo(node, newcomers)
+    host.#listenTo(node)
     try {
       await startStack(node)
     } catch (error) {
@@ -416,11 +412,7 @@ export class Host implements Streams, AsyncDisposable {
       async (stream, connection) => {
         const peerId = connection.remotePeer.toString()
         try {
-          const standing = {
-            ...standingOf(connection, this),
-            wasOfUse: this.wasOfUse(peerId),
-            network: this.networkOf(peerId),
-          }
+          const standing = standingOf(connection, this)
           if (!served.admits(stream, standing)) throw new Error('too many streams')
           this.#strangersTime.pace(stream, connection)
           await served.run(stream, standing, () => handler(stream, peerId))
@@ -521,7 +513,7 @@ export class Host implements Streams, AsyncDisposable {
     await this.quic?.[Symbol.asyncDispose]()
   }
 
-  #listenTo(node: Libp2p<Services>, newcomers: Newcomers): void {
+  #listenTo(node: Libp2p<Services>): void {
     // The gate may have forgotten a peer by the time its connection is reported closed.
     const ofMembers = new WeakSet<Connection>()
     node.addEventListener('connection:open', ({ detail }) => {
@@ -553,9 +545,6 @@ export class Host implements Streams, AsyncDisposable {
     })
     node.addEventListener('connection:close', ({ detail }) => {
       if (this.#liveness.isDead(detail)) this.#dialler.noteStalled(detail, ofMembers.has(detail))
-      // A peer usually becomes of use while it is connected.
-      const peerId = detail.remotePeer.toString()
-      if (this.wasOfUse(peerId)) newcomers.noteUseful(peerId, groupOf(detail))
       this.#moveOn(detail)
     })
     node.addEventListener('peer:discovery', ({ detail }) => {

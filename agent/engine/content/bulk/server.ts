@@ -32,9 +32,8 @@ import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { limitLeftover } from '../../../linux/sockets/socket-buffers.ts'
 import { rangeOf } from '../../mesh/addresses.ts'
-import { type Claimant, reservedAmong } from '../../mesh/limits/reserve.ts'
 import { leavingFor, reportedActivity, type Standing } from '../../mesh/limits/served-streams.ts'
-import { type Holder, overShare, yielding } from '../../mesh/limits/yielding.ts'
+import { type Holder, yielding } from '../../mesh/limits/yielding.ts'
 import { Deadline } from '../fetch/deadline.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { PieceServer, PieceServerInit } from '../serve/server.ts'
@@ -68,10 +67,6 @@ export type BulkServerInit = {
   pieces: Pick<PieceServer, 'mayGive' | 'serveBulk'>
   /** Whether the peer shares a closed network with this node. */
   isMember: (peerId: string) => boolean
-  /** The network whose share a member uses. */
-  networkOf?: (peerId: string) => string | undefined
-  /** Whether the peer may use the reserve among the strangers' slots. */
-  wasOfUse?: (peerId: string) => boolean
   /** The peer's IP address, unless it is relayed. */
   hostOf?: (peerId: string) => string | undefined
   /** Resolves when more of the peer's input may be processed, so that its cost is charged as it is on streams. */
@@ -105,10 +100,10 @@ type Offer = {
   expected: string | undefined
   /** Looked up once, since every new connection reads these for all offers, and nobody is charged for that. */
   host: string | undefined
-  isKnown: boolean
+  isMember: boolean
 }
 /** An offer or a connection, as the quotas see it. */
-type Slot = Holder & Claimant & { peerId: string; evict(): void }
+type Slot = Holder & { peerId: string; evict(): void }
 
 export class BulkServer implements AsyncDisposable {
   readonly #init: BulkServerInit
@@ -241,8 +236,8 @@ export class BulkServer implements AsyncDisposable {
     if (control.isOver) throw new WireError('closed', 'the stream was closed')
     const room = this.#makeRoom(peerId, count)
     if (room <= 0) return { error: 'busy' }
-    const { host, isMember, wasOfUse } = this.#claimantOf(peerId)
-    const [range, isKnown] = [rangeOf(host ?? ''), isMember || wasOfUse === true]
+    const { host, isMember } = this.#standingOf(peerId)
+    const range = rangeOf(host ?? '')
     const isNoisy = (this.#noisy.get(range) ?? 0) > performance.now()
     const expected = this.#isUnmetered(peerId) && !isNoisy ? range : undefined
     const lanes = Array.from({ length: room }, () => {
@@ -250,7 +245,7 @@ export class BulkServer implements AsyncDisposable {
       const identity = identityOf(id)
       const madeMs = performance.now()
       const expiry = setTimeout(() => this.#withdraw(identity), offerMs).unref()
-      this.#offers.set(identity, { key, control, madeMs, untilMs: madeMs + offerMs, expiry, expected, host, isKnown })
+      this.#offers.set(identity, { key, control, madeMs, untilMs: madeMs + offerMs, expiry, expected, host, isMember })
       return { id, key }
     })
     return { port: this.#port, expiresMs: offerMs, lanes }
@@ -263,18 +258,15 @@ export class BulkServer implements AsyncDisposable {
 
   /** Returns how many of the `wanted` offers the peer may have. */
   #makeRoom(peerId: string, wanted: number): number {
-    const newcomer = this.#claimantOf(peerId)
-    const { isMember, group, network } = newcomer
+    const newcomer = this.#standingOf(peerId)
+    const { isMember, group } = newcomer
     const alike = this.#slots().filter((one) => this.#init.isMember(one.peerId) === isMember)
     const most = Math.min(wanted, CONNECTIONS_PER_PEER_MAX - alike.filter((one) => one.peerId === peerId).length)
     for (let room = 0; room < most; room++) {
       const ofRange = alike.filter((one) => one.group === group)
       const isRangeFull = ofRange.length >= CONNECTIONS_PER_RANGE_MAX
       if (isRangeFull || alike.length >= CONNECTIONS_MAX) {
-        const reserved = reservedAmong([...alike, newcomer], CONNECTIONS_MAX)
-        const leaving = isMember
-          ? yielding(overShare(alike, network), group)
-          : leavingFor(newcomer, isRangeFull ? ofRange : alike, reserved)
+        const leaving = isMember ? undefined : leavingFor(newcomer, isRangeFull ? ofRange : alike)
         if (leaving === undefined) return room
         alike.splice(alike.indexOf(leaving), 1)
         leaving.evict()
@@ -285,11 +277,10 @@ export class BulkServer implements AsyncDisposable {
     return most
   }
 
-  /** Connections come first, so that they have the better claim to the reserve. */
   #slots(): Slot[] {
     const slots: Slot[] = []
     const add = (peerId: string, activeMs: number, evict: () => void) =>
-      slots.push({ ...this.#claimantOf(peerId), peerId, activeMs, evict })
+      slots.push({ ...this.#standingOf(peerId), peerId, activeMs, evict })
     for (const { peerId, sockets } of this.#controlStreams)
       for (const [socket, activeMs] of sockets)
         add(peerId, activeMs, () => {
@@ -310,11 +301,10 @@ export class BulkServer implements AsyncDisposable {
     return this.#init.isMember(peerId) && !this.#wasteful.has(peerId) && this.#wasteful.size < WASTEFUL_MAX
   }
 
-  #claimantOf(peerId: string): Standing & Claimant {
+  #standingOf(peerId: string): Standing {
     const [isMember, host] = [this.#init.isMember(peerId), this.#init.hostOf?.(peerId)]
     const group = isMember ? peerId : rangeOf(host ?? '')
-    const network = this.#init.networkOf?.(peerId)
-    return { isMember, group, host, network, wasOfUse: this.#init.wasOfUse?.(peerId) === true }
+    return { isMember, group, host }
   }
 
   #cut(control: ControlStream): void {
@@ -356,17 +346,17 @@ export class BulkServer implements AsyncDisposable {
     else socket.once('close', handshake(group, begin))
   }
 
-  /** Anyone can connect, so handshakes from addresses without an offer go first, then those of strangers that were of no use. */
+  /** Anyone can connect, so handshakes from addresses without an offer go first, then those of strangers. */
   #yieldingAmong<One extends Holder>(handshakes: readonly One[], newcomersGroup: string): One | undefined {
     const offered = [...this.#offers.values()]
-    const known = offered.filter(({ isKnown }) => isKnown)
+    const ofMembers = offered.filter(({ isMember }) => isMember)
     const without = (spared: readonly Offer[]) => {
       const hosts = new Set(spared.map(({ host }) => host))
       return handshakes.filter(({ host }) => !hosts.has(host))
     }
     return (
       yielding(without(offered), newcomersGroup) ??
-      yielding(without(known), newcomersGroup) ??
+      yielding(without(ofMembers), newcomersGroup) ??
       yielding(handshakes, newcomersGroup)
     )
   }

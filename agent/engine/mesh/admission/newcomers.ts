@@ -4,9 +4,10 @@
  * - A silent connection costs only a socket. When there are too many, one is evicted (limits/yielding.ts).
  * - Handshakes cost CPU and are rate-limited, the more so the more they cost. Their measured time, with the hello, is charged to the strangers' time, in
  *   both directions; those that prove membership are not counted. A connection queues for one only when its first Noise message is complete.
- * - Next in line is the site (addresses.ts) with the fewest under way, then a range that members have used, then one of a peer that was of use (within
- *   their reserve), then other machines before local users, then the site and range that have asked least of late, then a member's own address, then the
- *   address with the fewest recent handshakes, then the newest connection: an honest peer asks once and speaks at once, and must not queue behind a flood.
+ * - Next in line is the site (addresses.ts) with the fewest under way, then a range that members have used, then other
+ *   machines before local users, then the site and range that have asked least of late, then a member's own address,
+ *   then the address with the fewest recent handshakes, then the newest connection. An honest peer asks once and speaks
+ *   at once, and must not queue behind a flood.
  *
  * libp2p's own limits are off (stack.ts), because they use one global count and refuse the latest arrival.
  */
@@ -20,11 +21,9 @@ import type {
 } from '@libp2p/interface'
 import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../../../protocols/error.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
 import { untilAborted } from '../../../base/abort.ts'
 import { hostIn, isLocalRange, rangeOf, siteOf } from '../addresses.ts'
 import { CpuBudget } from '../limits/cpu-budget.ts'
-import { RESERVED_SHARE } from '../limits/reserve.ts'
 import { SetupTime } from '../limits/setup-time.ts'
 import { type Holder, yielding } from '../limits/yielding.ts'
 import { relayIn } from '../relay/relay-transport.ts'
@@ -34,6 +33,8 @@ import type { Gate } from './gate.ts'
 
 /** About 15 KB per socket. The kernel hands over up to 511 at once, so a lower limit could evict an honest peer before its data is read. */
 const UNPROVEN_MAX = 1_024
+/** Of those, this many from members' ranges are never evicted. There is a limit, since a flood may come from one. */
+const SPARED_MAX = UNPROVEN_MAX / 4
 /** Handshakes that may begin within HANDSHAKE_MS. */
 const HANDSHAKES_MAX = 64
 const HANDSHAKE_MS = 1_000
@@ -53,8 +54,6 @@ const ASKED = { periodMs: 60_000, max: 16_384 }
 const FAMILIAR = { handshakesMax: HANDSHAKES_MAX / 2, askedMax: 4 }
 /** A member's own address goes before its neighbours until it has had this many recent handshakes, since a flood may come from behind the same NAT. */
 const FAMILIAR_HOST_HANDSHAKES_MAX = 16
-/** Peers that were of use whose address range is remembered. */
-const USEFUL_MAX = 1_000
 /** `/multistream/1.0.0` as a frame. A dialler may wait for our answer before it sends more. */
 const HEADER_BYTES = 20
 /** The first Noise message is an ephemeral key, after a length of two bytes. */
@@ -67,8 +66,6 @@ type Newcomer = Holder & {
   readonly isFamiliar: boolean
   /** Whether a member has used this very address. */
   readonly isFamiliarHost: boolean
-  /** Whether a peer that was of use last connected from its range. */
-  readonly isUseful: boolean
   activeMs: number
   /** True when its handshake may start, false if it closed before. */
   readonly turn: PromiseWithResolvers<boolean>
@@ -91,8 +88,6 @@ export class Newcomers {
   readonly #expired = new Set<Newcomer>()
   readonly #familiar: Familiar
   readonly #familiarHosts: Familiar
-  /** By peer id. One range each, or a single key could favour any number. */
-  readonly #useful = new Map<string, string>()
   readonly #times = new WeakMap<MessageStream, SetupTime>()
   readonly #budget = new CpuBudget(HANDSHAKES_SHARE)
   readonly #charge: (cpuMs: number) => void
@@ -133,11 +128,6 @@ export class Newcomers {
 
   isFamiliarHost(host: string): boolean {
     return this.#familiarHosts.has(host)
-  }
-
-  /** Notes the address range of a peer that was of use. */
-  noteUseful(peerId: string, range: string): void {
-    setLatest(this.#useful, peerId, range, USEFUL_MAX)
   }
 
   /** For libp2p's `connectionGater`. Connections that pass here are then checked by `others`. */
@@ -202,7 +192,6 @@ export class Newcomers {
       site,
       isFamiliar,
       isFamiliarHost: host !== undefined && this.isFamiliarHost(host),
-      isUseful: this.#useful.values().some((range) => range === group),
       activeMs: performance.now(),
       turn: Promise.withResolvers(),
     }
@@ -269,12 +258,9 @@ export class Newcomers {
 
   #makeRoom(group: string): void {
     if (this.#all.size < UNPROVEN_MAX) return
-    let idle = [...this.#all.values()].filter((one) => !this.#handshakes.has(one))
-    // Known ranges are spared only within a reserve, since a flood may come from one.
-    for (const known of ['isFamiliar', 'isUseful'] as const) {
-      const others = idle.filter((one) => !one[known])
-      if (idle.length - others.length <= UNPROVEN_MAX * RESERVED_SHARE) idle = others
-    }
+    const waiting = [...this.#all.values()].filter((one) => !this.#handshakes.has(one))
+    const others = waiting.filter(({ isFamiliar }) => !isFamiliar)
+    const idle = waiting.length - others.length <= SPARED_MAX ? others : waiting
     yielding(idle, group)?.raw.abort(new Error('silent connection evicted to make room for another'))
   }
 
@@ -310,13 +296,11 @@ export class Newcomers {
     const ranges = this.#asked
     const begunBy = ({ host = '' }: Newcomer) => this.#begun.of(host)
     const isMembers = (one: Newcomer) => one.isFamiliarHost && begunBy(one) < FAMILIAR_HOST_HANDSHAKES_MAX
-    const hasReserve = [...this.#handshakes].filter(({ isUseful }) => isUseful).length < HANDSHAKES_MAX * RESERVED_SHARE
     const isFlooded = [...this.#handshakes].filter(({ isFamiliar }) => isFamiliar).length >= FAMILIAR.handshakesMax
     const goesFirst = (one: Newcomer) => one.isFamiliar && (!isFlooded || ranges.of(one.group) <= FAMILIAR.askedMax)
     const compare = (a: Newcomer, b: Newcomer) =>
       (underWay.get(a.site) ?? 0) - (underWay.get(b.site) ?? 0) ||
       Number(goesFirst(b)) - Number(goesFirst(a)) ||
-      (hasReserve ? Number(b.isUseful) - Number(a.isUseful) : 0) ||
       Number(isLocalRange(a.group)) - Number(isLocalRange(b.group)) ||
       ranges.of(a.site) - ranges.of(b.site) ||
       ranges.of(a.group) - ranges.of(b.group) ||

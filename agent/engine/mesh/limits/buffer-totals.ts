@@ -3,8 +3,8 @@
  * gigabytes.
  *
  * - Strangers: the address range (/24, /48) that holds the most loses its fullest connection.
- * - Members: in the network that holds the most, the one that holds the most loses its fullest stream, so its other transfers and its gossip go on. Open tunnels have a total of
- *   their own (services/tunnels/flows.ts).
+ * - Members: the member that holds the most loses its fullest stream, so its other transfers and its gossip go on. Open
+ *   tunnels have a total of their own (services/tunnels/flows.ts).
  *
  * Known gap: the totals do not shrink on a machine with little memory, and do not count what QUIC has sent without an
  * acknowledgement.
@@ -35,13 +35,13 @@ const otherBuffers = new WeakMap<object, (() => number)[]>()
 const openTunnels = new WeakSet<object>()
 
 export class BufferTotals {
-  readonly #gate: Pick<Gate, 'isMember' | 'networkOf'>
+  readonly #gate: Pick<Gate, 'isMember'>
   readonly #log: Pick<Log, 'warn'>
   /** The address range of each open connection. */
   readonly #groups = new Map<Connection, string>()
   #measuredMs = Number.NEGATIVE_INFINITY
 
-  constructor(gate: Pick<Gate, 'isMember' | 'networkOf'>, log: Pick<Log, 'warn'>) {
+  constructor(gate: Pick<Gate, 'isMember'>, log: Pick<Log, 'warn'>) {
     this.#log = log
     this.#gate = gate
   }
@@ -70,7 +70,7 @@ export class BufferTotals {
     }
     for (const { holder } of surplusOf(strangers, STRANGERS_BYTES_MAX))
       holder.abort(new RangeError('too much is buffered for strangers'))
-    for (const { holder, group, bytes } of surplusOf(members, MEMBERS_BYTES_MAX, this.#gate.networkOf)) {
+    for (const { holder, group, bytes } of surplusOf(members, MEMBERS_BYTES_MAX)) {
       this.#log.warn({ peerId: group, heldBytes: bytes }, 'member.buffers_full')
       holder.abort(new RangeError('too much is buffered for members'))
     }
@@ -87,19 +87,16 @@ export function leaveToFlows(stream: Stream): void {
   openTunnels.add(stream)
 }
 
-/** What must go to keep within `bytesMax`: each time, the fullest holder of the fullest group, in the fullest network. */
-function* surplusOf(usages: readonly Usage[], bytesMax: number, networkOf?: Gate['networkOf']): Generator<Usage> {
+/** What must go to keep within `bytesMax`: each time, the fullest holder of the fullest group. */
+function* surplusOf(usages: readonly Usage[], bytesMax: number): Generator<Usage> {
   let excessBytes = totalOf(usages) - bytesMax
   if (excessBytes <= 0) return
-  const groups = [...Map.groupBy(usages, ({ group }) => group)].map(([group, own]) => ({
-    network: networkOf?.(group),
+  const groups = [...Map.groupBy(usages, ({ group }) => group).values()].map((own) => ({
     bytes: totalOf(own),
     fullestLast: own.sort((a, b) => a.bytes - b.bytes),
   }))
-  const networks = [...Map.groupBy(groups, ({ network }) => network).values()]
   while (excessBytes > 0) {
-    const fullest = networks.reduce((most, one) => (totalOf(one) > totalOf(most) ? one : most))
-    const group = fullest.reduce((most, one) => (one.bytes > most.bytes ? one : most))
+    const group = groups.reduce((most, one) => (one.bytes > most.bytes ? one : most))
     const leaving = group.fullestLast.pop()
     if (leaving === undefined) return
     group.bytes -= leaving.bytes

@@ -1,22 +1,21 @@
 /**
- * Limits the inbound streams of one protocol across all peers. Members and strangers are counted separately, so strangers can never block a member. At
- * the limit, an idle stream is evicted (yielding.ts). If none is idle, the new stream is refused, unless another address range or a neighbour holds far more,
- * another network holds more, or a stranger's range or address holds none. Peers that were of use have a reserve among the strangers (reserve.ts).
+ * Limits the inbound streams of one protocol across all peers. Members and strangers are counted separately, so
+ * strangers can never block a member. At the limit, an idle stream is evicted (yielding.ts). If none is idle, the new
+ * stream is refused, unless another member or address range holds far more, or a stranger's range holds none.
  *
- * A handler may outlive its stream. Such handlers are limited too, or a peer could start any number by resetting its streams.
+ * A handler may outlive its stream. Such handlers are limited too, or a peer could start any number by resetting its
+ * streams.
  */
-
 import type { Stream } from '@libp2p/interface'
 import { siteOf } from '../addresses.ts'
 import { onClosed } from './closed-streams.ts'
-import { type Claimant, reservedAmong } from './reserve.ts'
-import { type Holder, overShare, yielding } from './yielding.ts'
+import { type Holder, yielding } from './yielding.ts'
 
 /** A stream is idle after this: longer than a peer waits for its turn when this node uploads to many. */
 const QUIET_MS = 10_000
 /** A range with more than this multiple of another's streams may lose active ones too. */
 const UNFAIR_FACTOR = 2
-/** An address or member may leave as many handlers behind as it may have streams, but at least this many: honest ones take a moment to end. */
+/** A range or member may leave as many handlers behind as it may have streams, but at least this many. */
 export const LEFT_HANDLERS_MIN = 16
 
 export type HandleOptions = {
@@ -27,7 +26,7 @@ export type HandleOptions = {
 }
 
 /** How a peer is counted for quotas. */
-export type Standing = Claimant & Pick<Holder, 'host' | 'network'> & { readonly isMember: boolean }
+export type Standing = Pick<Holder, 'group' | 'host'> & { readonly isMember: boolean }
 type Served = Holder & Standing & { readonly stream: Stream; activeMs: number; isReported: boolean }
 
 const servedOf = new WeakMap<Stream, Served>()
@@ -52,7 +51,7 @@ export class ServedStreams {
     if (this.#max === undefined) return true
     const alike = [...this.#all].filter((one) => one.isMember === standing.isMember)
     if (alike.length >= this.#max) {
-      const leaving = leavingFor(standing, alike, reservedAmong([...alike, standing], this.#max))
+      const leaving = leavingFor(standing, alike)
       if (leaving === undefined) return false
       this.#all.delete(leaving)
       leaving.stream.abort(new Error('stream evicted to make room for another'))
@@ -85,16 +84,11 @@ export class ServedStreams {
     }
   }
 
-  /** Once the total is reached, only those that have left nothing behind are served. It takes two addresses to use up their site's allowance. */
-  #hasLeftTooMany({ isMember, group, host }: Standing): boolean {
+  /** Once the total is reached, only ranges and members that have left nothing behind are served. */
+  #hasLeftTooMany({ isMember, group }: Standing): boolean {
     const alike = [...this.#left.values()].filter((one) => one.isMember === isMember)
     const allowed = this.#max !== undefined && alike.length >= this.#max ? 1 : this.#leftMax
-    const byHost = Map.groupBy(
-      alike.filter((one) => siteOf(one.group) === siteOf(group)),
-      (one) => one.host,
-    )
-    const ofSite = byHost.values().reduce((sum, { length }) => sum + Math.min(length, allowed), 0)
-    return (byHost.get(host)?.length ?? 0) >= allowed || ofSite >= 2 * allowed
+    return alike.filter((one) => siteOf(one.group) === siteOf(group)).length >= allowed
   }
 }
 
@@ -113,37 +107,16 @@ export function isDelivering(stream: Stream): boolean {
   return (deliveredMs.get(stream) ?? Number.NEGATIVE_INFINITY) > performance.now() - QUIET_MS
 }
 
-/** The holder that gives up its slot for a newcomer, if any has to. `reserved` may include the newcomer. `activeMs` is a reading of `performance.now()`. */
+/** The holder that gives up its slot for a newcomer, if any has to. `activeMs` is a reading of `performance.now()`. */
 export function leavingFor<One extends Holder>(
-  newcomer: Standing,
+  { isMember, group }: Standing,
   holders: readonly One[],
-  reserved: ReadonlySet<Claimant>,
 ): One | undefined {
-  const { isMember, group, host, network } = newcomer
-  const unreserved = holders.filter((one) => !reserved.has(one))
-  const crowding = yielding(overShare(unreserved, network), group)
-  if (crowding !== undefined) return crowding
-  const alike = unreserved.filter((one) => one.network === network)
   const now = performance.now()
-  const quiet = yielding(
-    alike.filter(({ activeMs }) => now - activeMs > QUIET_MS),
-    group,
-  )
-  if (quiet !== undefined) return quiet
-  const countOf = (one: string) => alike.filter((other) => other.group === one).length
-  const busy = yielding(alike, group)
-  if (reserved.has(newcomer) || (!isMember && countOf(group) === 0)) return busy
-  if (busy === undefined) return undefined
-  const siteCountOf = (one: string) => alike.filter((other) => siteOf(other.group) === siteOf(one)).length
-  const heldBy = siteOf(busy.group) === siteOf(group) ? countOf : siteCountOf
-  if (heldBy(busy.group) > UNFAIR_FACTOR * (heldBy(group) + 1)) return busy
-  // The newcomer's range has its share, but another address there may hold all of that.
-  const ofRange = alike.filter((one) => one.group === group)
-  const neighbour = yielding(ofRange, group)
-  const hostCountOf = (one: string | undefined) => ofRange.filter((other) => other.host === one).length
-  if (hostCountOf(neighbour?.host) > UNFAIR_FACTOR * (hostCountOf(host) + 1)) return neighbour
-  if (isMember || hostCountOf(host) > 0) return undefined
-  // An address gets its first slot from whoever is then left with no fewer.
-  if (hostCountOf(neighbour?.host) > 1) return neighbour
-  return heldBy(busy.group) > heldBy(group) + 1 ? busy : undefined
+  const idle = holders.filter(({ activeMs }) => now - activeMs > QUIET_MS)
+  if (idle.length > 0) return yielding(idle, group)
+  const busy = yielding(holders, group)
+  if (busy === undefined || (!isMember && !holders.some((one) => one.group === group))) return busy
+  const heldBy = (range: string) => holders.filter((one) => siteOf(one.group) === siteOf(range)).length
+  return heldBy(busy.group) > UNFAIR_FACTOR * (heldBy(group) + 1) ? busy : undefined
 }

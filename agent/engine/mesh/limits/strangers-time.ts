@@ -65,7 +65,6 @@ type Sender = { readonly range: string; readonly host?: string | undefined }
 type Queues = Map<string | undefined, Set<Work>>
 
 export class StrangersTime {
-  wasOfUse: (peerId: string) => boolean = () => false
   readonly #gate: Pick<Gate, 'isMember'>
   /** Queued work by address range. Among those that have had equal time, the first is next. */
   readonly #waiting = new Map<string, Queues>()
@@ -204,10 +203,8 @@ export class StrangersTime {
     }
   }
 
-  /** The peers of a range that were of use count as a second range, so that they wait behind none of its strangers. */
   #senderOf(connection: Connection): Sender {
-    const site = siteOf(groupOf(connection))
-    const range = this.wasOfUse(connection.remotePeer.toString()) ? `used ${site}` : site
+    const range = siteOf(groupOf(connection))
     const host = hostIn(connection.remoteAddr)
     return { range, host: host && tenantOf(host) }
   }

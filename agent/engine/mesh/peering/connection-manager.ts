@@ -7,7 +7,6 @@
  *
  * Members and strangers are counted separately, so strangers never displace members. Some strangers are always dialled, in different sites if possible, because all inbound ones could
  * belong to one attacker. So are strangers at a few different hosts of the LAN. Address ranges with few peers are dialled first, and those with the most are trimmed first.
- * Peers that were of use are not trimmed within their reserve (limits/reserve.ts).
  *
  * Members of a network with too few connections are wanted regardless of the limits: they are dialled first and never trimmed.
  */
@@ -18,7 +17,6 @@ import type { Log } from '../../../base/log.ts'
 import { hostIn, siteOf } from '../addresses.ts'
 import type { Link } from '../connections.ts'
 import type { Direction, Found, Host } from '../host.ts'
-import { reservedAmong } from '../limits/reserve.ts'
 import { inTurns } from '../limits/yielding.ts'
 import { Bootstraps, type BootstrapView } from './bootstraps.ts'
 import { type Candidate, Candidates, spread } from './candidates.ts'
@@ -85,7 +83,6 @@ export type KeptHost = Pick<
   | 'refreshAddresses'
   | 'useAnnounced'
   | 'useBootstraps'
-  | 'wasOfUse'
 >
 
 export type ConnectionManagerOptions = {
@@ -386,10 +383,8 @@ export class ConnectionManager implements AsyncDisposable {
     const sites = new Set(strangers.map(({ group }) => siteOf(group))).size
     // A range that is alone takes nothing from others.
     const share = sites > 1 ? Math.max(SHARE_MIN, room / sites) : Number.POSITIVE_INFINITY
-    const claimants = strangers.map((link) => ({ link, group: link.group, wasOfUse: this.#host.wasOfUse(link.peerId) }))
-    const reserved = [...reservedAmong(claimants, room)].map(({ link }) => link)
     const leaving = [
-      ...this.#surplus(now, strangers, { room, share, chosen: [...this.#chosen(strangers), ...reserved] }),
+      ...this.#surplus(now, strangers, { room, share, chosen: this.#chosen(strangers) }),
       ...this.#surplus(now, members, { room: this.#maxPeers, share: Number.POSITIVE_INFINITY, chosen: [] }),
     ]
     for (const { peerId } of leaving.slice(0, TRIMMED_PER_TICK_MAX)) {

@@ -1,8 +1,8 @@
 /**
- * Remembers who named which addresses for a peer, so that dialling them is charged to that source (dial-turns.ts). A source is a stranger's site
- * (addresses.ts), a member, or the LAN. Claims are kept apart: false addresses for an honest peer cost only the source that gave them.
+ * Remembers who named which addresses for a peer. A source is a stranger's site (addresses.ts), a member, or the LAN.
+ * Each source's addresses are dialled separately, so false addresses for an honest peer cannot hide its true ones.
  *
- * The LAN pays as one source, but its claims are kept by sender. They have their own table, because a host there can take any number of addresses.
+ * The LAN's claims are kept by sender, in a table of their own, because a host there can take any number of addresses.
  */
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { withPeer } from '../addresses.ts'
@@ -15,7 +15,7 @@ const LAN_CLAIMS_MAX = 1_024
 const LAN_STALE_MS = 25 * 60_000
 /** Sources whose claims are tried in one dial, and as many senders on the LAN. They are drawn at random, so that neither the first nor the last can hide the rest. */
 const SOURCES_MAX = 8
-/** Pays for addresses whose claim was replaced or evicted. */
+/** The source of addresses whose claim was replaced or evicted. */
 const UNKNOWN = 'unknown'
 /** The source for the peer book's addresses. Without one, a stranger could make them the last of its own series just by naming them. */
 export const BOOK = 'book'

@@ -6,7 +6,7 @@
  * whose new TCP connections keep stalling.
  *
  * libp2p's dial queue is only for addresses that the user, a token or a member itself gave. All others are hearsay: they are dialled beside the queue,
- * on the turn of the source that named them (peering/dial-turns.ts). In the queue they would hold its slots, and be merged with dials to the same peer.
+ * within a limit of their own (peering/dial-limit.ts). In the queue they would hold its slots, and be merged with dials to the same peer.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection, Libp2p, PeerId } from '@libp2p/interface'
@@ -17,7 +17,7 @@ import type { Log } from '../../../base/log.ts'
 import { byReach, hostIn, peerIdIn, withPeer } from '../addresses.ts'
 import { duplicateOf } from '../admission/duplicates.ts'
 import { refusalIn } from '../admission/refusals.ts'
-import { DialTurns } from '../peering/dial-turns.ts'
+import { DialLimit } from '../peering/dial-limit.ts'
 import type { Hearsay } from '../peering/hearsay.ts'
 import { isRelayed } from '../relay/relay-transport.ts'
 import { ADDRESSES_PER_PEER_MAX, DIAL_ADDRESS_MS_MAX, DIALS_MAX, dialBeside, type Services } from '../stack.ts'
@@ -66,7 +66,7 @@ export class Dialler {
   /** By peer id, with the performance.now() time of the last one. */
   readonly #stalls = new Map<string, { count: number; ms: number; isMember: boolean }>()
   /** Hearsay about members, and about peers that the user named, does not wait for hearsay about strangers. */
-  readonly #turns = { needed: new DialTurns(), others: new DialTurns() }
+  readonly #limits = { needed: new DialLimit(), others: new DialLimit() }
   /** Dials on hearsay that are under way, by address. */
   readonly #attempts = new Map<string, { done: Promise<string>; signal: AbortSignal }>()
   readonly #queued: Way = {
@@ -96,16 +96,16 @@ export class Dialler {
   async dialHeard(peer: PeerId, heard: readonly Multiaddr[], outer: AbortSignal, isNeeded = false): Promise<void> {
     const announced = this.#options.announced(peer.toString())
     const own = (announced ?? []).map((address) => withPeer(address, peer))
-    const turns = isNeeded || announced !== undefined ? this.#turns.needed : this.#turns.others
+    const limit = isNeeded || announced !== undefined ? this.#limits.needed : this.#limits.others
     const limited = withTimeout(DIAL_MS_MAX, outer)
-    const others = (signal: AbortSignal) => this.#dialClaims(peer, heard, own, turns, signal)
+    const others = (signal: AbortSignal) => this.#dialClaims(peer, heard, own, limit, signal)
     if (own.length === 0) await others(limited)
     else await staggered((signal) => this.#dial(own, this.#queued, signal), others, HEARSAY_AFTER_MS, limited)
   }
 
   /** For the DHT's queries. Strangers steer them, so even a member is dialled as hearsay. */
   async dialQueried(peer: PeerId, signal: AbortSignal): Promise<void> {
-    await this.#dialClaims(peer, await this.#stored(peer), [], this.#turns.others, withTimeout(DIAL_MS_MAX, signal))
+    await this.#dialClaims(peer, await this.#stored(peer), [], this.#limits.others, withTimeout(DIAL_MS_MAX, signal))
   }
 
   /** Reports a connection that was aborted because it went silent. */
@@ -206,7 +206,7 @@ export class Dialler {
     peer: PeerId,
     heard: readonly Multiaddr[],
     except: readonly Multiaddr[],
-    turns: DialTurns,
+    limit: DialLimit,
     outer: AbortSignal,
   ): Promise<string> {
     const { node, hearsay, hasQuic, isDirect } = this.#options
@@ -214,9 +214,9 @@ export class Dialler {
     if (isDirect(peer)) return peer.toString()
     const over = new AbortController()
     const signal = AbortSignal.any([outer, over.signal])
-    const dials = hearsay.claims(peer.toString(), heard).flatMap(({ source, addresses }) => {
+    const dials = hearsay.claims(peer.toString(), heard).flatMap(({ addresses }) => {
       const left = addresses.filter((one) => (hasQuic || !isQuic(one)) && !except.some((own) => own.equals(one)))
-      const one: Way['one'] = (address, limited) => this.#dialInTurn(peer, address, turns, source, limited)
+      const one: Way['one'] = (address, limited) => this.#dialLimited(peer, address, limit, limited)
       return left.length === 0 ? [] : [this.#dial(left, { one, series: inSeries(one) }, signal)]
     })
     if (dials.length === 0) throw new Error('no address is known')
@@ -228,13 +228,7 @@ export class Dialler {
   }
 
   /** Shares a dial to the same address that is under way, since many sources name the same honest peer. */
-  async #dialInTurn(
-    peer: PeerId,
-    address: Multiaddr,
-    turns: DialTurns,
-    source: string,
-    signal: AbortSignal,
-  ): Promise<string> {
+  async #dialLimited(peer: PeerId, address: Multiaddr, limit: DialLimit, signal: AbortSignal): Promise<string> {
     const key = String(address)
     const attempt = async () => {
       if (this.#options.isDirect(peer)) return peer.toString()
@@ -246,7 +240,7 @@ export class Dialler {
     for (;;) {
       const other = this.#attempts.get(key)
       try {
-        const peerId = await (other ? untilAborted(other.done, signal) : turns.run(source, signal, attempt))
+        const peerId = await (other ? untilAborted(other.done, signal) : limit.run(signal, attempt))
         if (peerId !== undefined) return peerId
       } catch (error) {
         // Take over if the other caller gave up.

@@ -12,10 +12,10 @@ import { fileCid } from '../../../../protocols/artifact/artifact.ts'
 import { DAY_MS, MINUTE_MS, makeStore, recordBy, type Said, type Store } from './catalog.ts'
 
 const BUDGET_BYTES = 4 * 1024 * 1024
-// Spending the real budgets takes minutes. Other test files share the module, so they get them back.
+// Spending the real budget takes minutes. Other test files share the module, so they get it back.
 beforeAll(() => {
   const real = { ...WRITTEN_MAX }
-  Object.assign(WRITTEN_MAX, { shared: BUDGET_BYTES, reserve: BUDGET_BYTES / 4, allReserves: 2 * BUDGET_BYTES })
+  Object.assign(WRITTEN_MAX, { bytesPerDay: BUDGET_BYTES })
   return () => Object.assign(WRITTEN_MAX, real)
 })
 
@@ -26,9 +26,10 @@ const [alice, bob, mallory] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeral
 /** The address ranges of connected publishers, by peer id. */
 const ranges = new Map([[bob.peerId, '192.0.2']])
 const groupOf = (publisher: Uint8Array) => ranges.get(peerIdOf(publisher))
+const isMember = (publisher: Uint8Array) => peerIdOf(publisher) === alice.peerId
 let seq = 0
 
-const storeAt = (name: string) => makeStore({ path: join(directory, name), groupOf })
+const storeAt = (name: string) => makeStore({ path: join(directory, name), groupOf, isMember })
 const signed = ({ clock }: Store, key: NodeKey, said: Said = {}) =>
   recordBy(key, { seq: ++seq, issued: clock.at, ...said }).bytes
 const offer = (store: Store, key: NodeKey, said?: Said) => store.records.accept(signed(store, key, said))
@@ -61,22 +62,12 @@ it('refuses a flood once it has written its budget, under any key, and takes rec
   expect(flood(store, mallory) / count).toBeCloseTo(0.5, 1)
 })
 
-it('still takes the records of this node, and of publishers that are connected or of use', () => {
+it('still takes the records of this node, and of members', () => {
   using store = storeAt('favoured')
-  store.records.noteUse(peerIdOf(alice.publicKey))
   flood(store, mallory)
-  expect(flood(store, bob)).toBeGreaterThan(10)
+  expect(offer(store, bob)).toBe('refused:disk')
   expect([offer(store, alice), offer(store, store.key)]).toEqual(['new', 'new'])
   expect(store.records.put({ kind: 'note', name: 'b', body: 1, leaseMs: DAY_MS }).body).toBe(1)
-})
-
-it('lets no sender shift the cost to other publishers in the same offer', () => {
-  using store = storeAt('shifted')
-  store.records.noteUse(peerIdOf(alice.publicKey))
-  flood(store, mallory)
-  const large = () => signed(store, bob, { body: 'x'.repeat(50_000), name: `n${seq}` })
-  store.records.acceptAll([...Array.from({ length: 30 }, large), signed(store, alice)])
-  expect([offer(store, bob), offer(store, alice)]).toEqual(['refused:disk', 'new'])
 })
 
 it('charges for records that are stored together, and deleted or expire one by one', () => {
@@ -108,23 +99,6 @@ it('charges strangers nothing for what an index writes for this node', () => {
   const write = () => store.db.exec(`CREATE TABLE large AS SELECT randomblob(${2 * BUDGET_BYTES})`)
   store.records.writeFor(store.key.publicKey, write)
   expect(offer(store, mallory)).toBe('new')
-})
-
-it('leaves a newcomer its reserve whatever one range does, and limits the ranges together, apart from known publishers', () => {
-  using store = storeAt('ranges')
-  const connectedFrom = (range: string) => {
-    const key = ephemeralNodeKey()
-    ranges.set(key.peerId, range)
-    return key
-  }
-  const logged = watchLog(store)
-  flood(store, connectedFrom('198.51.100'))
-  expect(flood(store, connectedFrom('198.51.100'))).toBe(0)
-  expect(offer(store, connectedFrom('203.0.113'))).toBe('new')
-  for (let nth = 0; nth < 8; nth++) flood(store, connectedFrom(`10.0.${nth}`))
-  expect(logged() / BUDGET_BYTES).toBeCloseTo(2, 1)
-  store.records.noteUse(alice.peerId)
-  expect(offer(store, alice)).toBe('new')
 })
 
 it('writes next to nothing for a publisher that keeps changing its name', () => {

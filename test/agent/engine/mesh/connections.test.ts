@@ -12,7 +12,7 @@ const ROOM = 100
 /** Peers that connected, oldest first, and a node that has them. */
 class Crowd {
   readonly connections: Connection[] = []
-  readonly members = new Map<string, string>()
+  readonly members = new Set<string>()
   readonly closed: Connection[] = []
   bootstrap: Connection | undefined
   readonly #rooms = new Connections({
@@ -26,8 +26,7 @@ class Crowd {
       activeMs: () => Number.NEGATIVE_INFINITY,
     },
     isPunched: () => false,
-    gate: { isMember: (peerId) => this.members.has(peerId), networkOf: (peerId) => this.members.get(peerId) },
-    wasOfUse: () => false,
+    gate: { isMember: (peerId) => this.members.has(peerId) },
     isBootstrap: (peerId) => peerId === this.bootstrap?.remotePeer.toString(),
     maxPeers: 24,
   })
@@ -36,10 +35,7 @@ class Crowd {
     return this.#rooms.links().map(({ busy }) => busy)
   }
 
-  connect(
-    host: string,
-    { isMember = false, network = 'home', isBusy = false, isSlow = false, direction = 'inbound' } = {},
-  ): Connection {
+  connect(host: string, { isMember = false, isBusy = false, isSlow = false, direction = 'inbound' } = {}): Connection {
     const connection = {
       remotePeer: peerIdFromString(ephemeralNodeKey().peerId),
       remoteAddr: multiaddr(`/ip4/${host}/tcp/1`),
@@ -52,7 +48,7 @@ class Crowd {
         this.closed.push(connection)
       },
     } as unknown as Connection
-    if (isMember) this.members.set(connection.remotePeer.toString(), network)
+    if (isMember) this.members.add(connection.remotePeer.toString())
     this.connections.push(connection)
     this.#rooms.makeRoomFor(connection)
     return connection
@@ -79,15 +75,6 @@ describe('when there are too many connections', () => {
     expect(crowd.closed).toEqual([])
     crowd.connect('203.0.113.1')
     expect(crowd.closed).toEqual([idle])
-  })
-
-  test('a network that invents members in many ranges takes only its own places', () => {
-    const crowd = new Crowd()
-    const home = Array.from({ length: 5 }, () => crowd.connect('192.0.2.1', { isMember: true }))
-    for (let nth = 0; nth < 2 * ROOM; nth++) crowd.connect(`45.8.${nth}.1`, { isMember: true, network: 'club' })
-    home.push(crowd.connect('192.0.2.1', { isMember: true }))
-    expect(crowd.closed).toHaveLength(ROOM + 6)
-    expect(home.filter(({ status }) => status !== 'open')).toEqual([])
   })
 
   test('each newcomer takes the place of another, however slowly those close', () => {

@@ -5,7 +5,6 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { afterEach, beforeEach, describe, expect, test, vi } from 'vitest'
 import { cpuMs } from '../../../../../agent/base/slices.ts'
 import { ephemeralNodeKey } from '../../../../../agent/engine/credentials/keys/node-key.ts'
-import { rangeOf } from '../../../../../agent/engine/mesh/addresses.ts'
 import { Gate } from '../../../../../agent/engine/mesh/admission/gate.ts'
 import { Newcomers } from '../../../../../agent/engine/mesh/admission/newcomers.ts'
 import { relayedAddress } from '../../../../../agent/engine/mesh/relay/relay-transport.ts'
@@ -87,10 +86,9 @@ describe('newcomers', () => {
     expect([honest.begun.length, neighbour.begun.length]).toEqual([1, 1])
   })
 
-  test('sockets from the ranges of members and useful peers outlast a flood from any number of ranges', () => {
+  test('sockets from the ranges of members outlast a flood from any number of ranges', () => {
     const newcomers = new Newcomers(GATE, charge, seenAt('/ip4/192.0.2.1/tcp/1'))
-    newcomers.noteUseful('publisher', rangeOf('198.51.100.1'))
-    const known = ['192.0.2.1', '198.51.100.1'].flatMap((host) => arrive(newcomers, host, 2).sockets)
+    const known = arrive(newcomers, '192.0.2.1', 4).sockets
     for (let nth = 0; nth < SOCKETS_MAX + 10; nth++) arrive(newcomers, `45.${nth >> 8}.${nth % 256}.1`, 1)
     expect(known.filter(({ status }) => status === 'open')).toHaveLength(4)
   })
@@ -190,25 +188,6 @@ describe('newcomers', () => {
     newcomers.proven(flood.sockets[0] as Socket, 'member')
     await settled()
     expect([familiar.begun.length, other.begun.length]).toEqual([1, 0])
-  })
-
-  test('the last range of a peer that was of use goes before strangers, for a quarter of the handshakes', async () => {
-    const newcomers = new Newcomers(GATE, charge)
-    newcomers.noteUseful('peer 0', '10.1.0')
-    const useful = Array.from({ length: HANDSHAKES_MAX }, (_, nth) => {
-      newcomers.noteUseful(`peer ${nth}`, `10.0.${nth}`)
-      return arrive(newcomers, `10.0.${nth}.1`, 1)
-    })
-    const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX)
-    const former = arrive(newcomers, '10.1.0.1', 1)
-    // These are newer, and would otherwise go first.
-    const strangers = Array.from({ length: HANDSHAKES_MAX }, (_, nth) => arrive(newcomers, `10.2.${nth}.1`, 1))
-    for (const { sockets } of [flood, ...useful, former, ...strangers]) for (const socket of sockets) socket.say()
-    await settled()
-    for (const socket of flood.sockets) newcomers.proven(socket, 'member')
-    await settled()
-    const begun = (all: typeof useful) => all.flatMap((one) => one.begun).length
-    expect([begun(useful), begun([former]), begun(strangers)]).toEqual([16, 0, 48])
   })
 
   test('a member that has proven itself makes room for the next at once, a stranger does not', async () => {

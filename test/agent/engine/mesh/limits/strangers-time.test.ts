@@ -124,16 +124,6 @@ describe('strangers', () => {
     },
   )
 
-  it('do not hold up a peer of their own range that was of use', async () => {
-    const time = new StrangersTime({ isMember: () => false })
-    time.wasOfUse = (peerId) => peerId === 'publisher'
-    let served = 0
-    const many = Array.from({ length: 50 }, () => time.turn(from('192.0.2.1')).then(() => served++))
-    await time.turn(Object.assign(from('192.0.2.1'), { remotePeer: 'publisher' }))
-    expect(served).toBeLessThan(4)
-    await Promise.all(many)
-  })
-
   it('do not hold up a neighbour at another address, even with a full queue', async () => {
     const time = new StrangersTime({ isMember: () => false })
     let served = 0

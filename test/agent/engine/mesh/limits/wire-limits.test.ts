@@ -216,7 +216,7 @@ describe("the total of strangers' buffers", () => {
   })
 
   test('is restored at the cost of the range that holds the most, and never of a member', () => {
-    const memory = new BufferTotals({ networkOf: () => undefined, isMember: (peerId) => peerId === 'member' }, quiet)
+    const memory = new BufferTotals({ isMember: (peerId) => peerId === 'member' }, quiet)
     const aborted: string[] = []
     const hold = (remotePeer: string, host: string, share: number) => {
       const maConn = Object.assign(new EventTarget(), {
@@ -234,28 +234,12 @@ describe("the total of strangers' buffers", () => {
     hold('smaller', '1:200::1', 0.3).dispatchEvent(new Event('message'))
     expect(aborted).toEqual(['larger'])
   })
-
-  test('is restored among members at the cost of the network that holds the most', () => {
-    const memory = new BufferTotals({ isMember: () => true, networkOf: (peerId) => peerId.split('/')[0] }, quiet)
-    const aborted: string[] = []
-    const channels = Object.entries({ 'home/1': 0.4, 'club/1': 0.3, 'club/2': 0.35 }).map(([remotePeer, share]) => {
-      const maConn = Object.assign(new EventTarget(), {
-        readBufferLength: 0,
-        writeBufferLength: share * MEMBERS_BYTES_MAX,
-      })
-      const [remoteAddr, abort] = [multiaddr('/ip4/192.0.2.1/tcp/1'), () => aborted.push(remotePeer)]
-      memory.watch({ status: 'open', streams: [], remotePeer, remoteAddr, maConn, abort } as unknown as Connection)
-      return maConn
-    })
-    channels[0]?.dispatchEvent(new Event('message'))
-    expect(aborted).toEqual(['club/2'])
-  })
 })
 
 describe('the total sees what libp2p holds', () => {
   /** Whether the connection holds this much, by the measure of a total that is nearly reached. */
   function holds(connection: End, bytes: number): boolean {
-    const totals = new BufferTotals({ networkOf: () => undefined, isMember: () => false }, quiet)
+    const totals = new BufferTotals({ isMember: () => false }, quiet)
     using abort = vi.spyOn(connection, 'abort').mockReturnValue()
     const filler = Object.assign(new EventTarget(), {
       readBufferLength: STRANGERS_BYTES_MAX - bytes + 1,
@@ -319,7 +303,7 @@ describe('the total sees what libp2p holds', () => {
 })
 
 test("the total of members' buffers is restored at the cost of the fullest member's fullest streams, never of an open tunnel", () => {
-  const totals = new BufferTotals({ networkOf: () => undefined, isMember: () => true }, quiet)
+  const totals = new BufferTotals({ isMember: () => true }, quiet)
   const aborted: string[] = []
   const buffer = (name: string, share: number) =>
     Object.assign(new EventTarget(), {

@@ -24,7 +24,7 @@ function arrived(count: number, group: string, direction: Link['direction'] = 'i
 /** A connection manager that has these connections and remembers who was at these addresses: whom it dials, and whom it lets go. */
 function keep(
   links: Link[],
-  { members = [] as string[], visitors = [] as string[], useful = [] as string[], known = new Map<string, string>() },
+  { members = [] as string[], visitors = [] as string[], known = new Map<string, string>() },
 ) {
   const [dialled, closed]: [string[], string[]] = [[], []]
   const nothing = () => () => undefined
@@ -43,7 +43,6 @@ function keep(
     dropSpare() {},
     useAnnounced() {},
     useBootstraps() {},
-    wasOfUse: (peerId) => useful.includes(peerId),
     hangUp: async (peerId) => void closed.push(peerId),
     isConnected: () => false,
     isDirect: () => true,
@@ -167,16 +166,6 @@ describe('however many strangers dial a node', () => {
     const { closed } = keep([...from('2001:db8:1:100', 1), ...busy, ...arrived(1, '45.8.0')], {})
     expect(closed.length).toBeGreaterThan(0)
     expect(idsOf(busy)).toEqual(expect.arrayContaining(closed))
-  })
-
-  test('idle peers that were of use outlast busy strangers, but only within their reserve', () => {
-    const closedOf = (useful: Link[]) => {
-      const others = Array.from({ length: 25 - useful.length }, (_, nth) => arrived(1, `45.9.${nth}`)).flat()
-      return keep([...useful, ...others.map((link) => ({ ...link, busy: true }))], { useful: idsOf(useful) }).closed
-    }
-    const apart = (length: number) => Array.from({ length }, (_, nth) => arrived(1, `45.8.${nth}`)).flat()
-    const cases = [apart(6), apart(7), arrived(2, '45.8.0'), arrived(3, '45.8.0')]
-    expect(cases.map((useful) => closedOf(useful).length)).toEqual([0, 1, 0, 1])
   })
 
   test('members go only when they alone are too many', () => {

@@ -1,5 +1,5 @@
 /** What made-up peers can cost a node, and what they cannot delay. */
-import { once } from 'node:events'
+import { once, setMaxListeners } from 'node:events'
 import { type AddressInfo, createServer, type Socket } from 'node:net'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { base58btc } from 'multiformats/bases/base58'
@@ -7,7 +7,7 @@ import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../../../agent/engine/credentials/keys/node-key.ts'
 import type { Host } from '../../../../../agent/engine/mesh/host.ts'
 import { KAD_PROTOCOL } from '../../../../../agent/engine/mesh/limits/stream-input.ts'
-import { DialTurns, IN_ALL, PER_SOURCE } from '../../../../../agent/engine/mesh/peering/dial-turns.ts'
+import { DIALS, DialLimit } from '../../../../../agent/engine/mesh/peering/dial-limit.ts'
 import { BOOK, Hearsay } from '../../../../../agent/engine/mesh/peering/hearsay.ts'
 import { Lan } from '../../../../../agent/engine/mesh/peering/lan.ts'
 import { encodeFrame, Frames } from '../../../../../protocols/frame.ts'
@@ -45,9 +45,9 @@ async function lieTo(host: Host, peerIds: string[], address: Multiaddr): Promise
 }
 
 describe('while made-up peers hold silent ports', () => {
-  test('lookups and streams stay within their share, and members and typed addresses do not wait', async () => {
+  test('lookups and streams stay within the limit, and members and typed addresses do not wait', async () => {
     const [node, member, typed, pit] = await Promise.all([startNode(), startHost(), startHost(), silentPort()])
-    const madeUp = newIds(19)
+    const madeUp = newIds(DIALS.atOnce + 4)
     await lieTo(node.host, [member.peerId, ...madeUp], pit.address)
     const over = new AbortController()
     const lookups = madeUp.map(async (peerId) => {
@@ -55,11 +55,11 @@ describe('while made-up peers hold silent ports', () => {
     })
     const streams = [member.peerId, ...madeUp].map((peerId) => node.host.openStream(peerId, '/any', over.signal))
     const ended = Promise.allSettled([...lookups, ...streams])
-    await until('the share is used up', () => pit.sockets.length >= PER_SOURCE.atOnce)
+    await until('the limit is reached', () => pit.sockets.length >= DIALS.atOnce)
     node.connectionManager.hear(member.peerId, addressesOf(member))
     await Promise.all([node.host.ping(member.peerId, soon()), node.host.ping(typed.addresses()[0] ?? '', soon())])
     // No dial had to time out first.
-    expect(pit.sockets.map(({ destroyed }) => destroyed)).toEqual(Array(PER_SOURCE.atOnce).fill(false))
+    expect(pit.sockets.map(({ destroyed }) => destroyed)).toEqual(Array(DIALS.atOnce).fill(false))
     over.abort()
     await ended
   })
@@ -73,7 +73,7 @@ describe('while made-up peers hold silent ports', () => {
     await lieTo(node.host, madeUp, pit.address)
     await until('they are stored', async () => (await node.host.addressesOf(madeUp.at(-1) ?? '')).length > 0)
     for (const peerId of madeUp.slice(10)) node.connectionManager.hear(peerId, [])
-    await until('they are dialled', () => pit.sockets.length >= PER_SOURCE.atOnce)
+    await until('they are dialled', () => pit.sockets.length >= 8)
     node.connectionManager.hear(member.peerId, addressesOf(member))
     await until('the member is connected', () => node.host.isConnected(member.peerId))
     expect(pit.sockets.some(({ destroyed }) => destroyed)).toBe(false)
@@ -98,43 +98,23 @@ describe('while made-up peers hold silent ports', () => {
   })
 })
 
-describe('DialTurns', () => {
-  function flood(sources: string[], each: number, dial: () => Promise<void>) {
-    vi.useFakeTimers({ toFake: ['setTimeout', 'performance'] })
-    onTestFinished(() => void vi.useRealTimers())
-    const turns = new DialTurns()
-    const [begun, refused]: [string[], string[]] = [[], []]
-    const ask = (source: string) =>
-      void turns
-        .run(source, new AbortController().signal, () => {
-          begun.push(source)
-          return dial()
-        })
-        .catch(() => refused.push(source))
-    for (const source of sources) for (let nth = 0; nth < each; nth++) ask(source)
-    return { begun, refused, ask }
-  }
-
-  test('one source holds only its share, and loses its own places in the queue', async () => {
-    const { begun, refused, ask } = flood(['liar'], 300, () => new Promise(() => undefined))
-    ask('honest')
-    await vi.advanceTimersByTimeAsync(1_000)
-    expect(begun).toEqual([...Array(PER_SOURCE.atOnce).fill('liar'), 'honest'])
-    expect(new Set(refused)).toEqual(new Set(['liar']))
+describe('DialLimit', () => {
+  test('runs a limited number of dials at once, and refuses those that find the queue full', async () => {
+    const [limit, over] = [new DialLimit(), new AbortController()]
+    setMaxListeners(0, over.signal)
+    const dial = vi.fn(() => once(over.signal, 'abort'))
+    const dials = Array.from({ length: DIALS.atOnce + DIALS.waitingMax }, () => limit.run(over.signal, dial))
+    await expect(limit.run(over.signal, dial)).rejects.toThrow('too many dials')
+    over.abort()
+    await Promise.allSettled(dials)
+    expect(dial).toHaveBeenCalledTimes(DIALS.atOnce)
+    expect(await limit.run(soon(), async () => 'dialled')).toBe('dialled')
   })
 
-  test('dials that end at once are limited in rate', async () => {
-    const { begun } = flood(['liar'], 200, async () => undefined)
-    await vi.advanceTimersByTimeAsync(10 * PER_SOURCE.everyMs)
-    expect(begun).toHaveLength(PER_SOURCE.burst + 10)
-  })
-
-  test('many sources share a total, and a newcomer goes first', async () => {
-    const { begun, ask } = flood(newIds(8), 30, async () => undefined)
-    await vi.advanceTimersByTimeAsync(0)
-    ask('honest')
-    await vi.advanceTimersByTimeAsync(IN_ALL.everyMs)
-    expect(begun.slice(IN_ALL.burst)).toEqual(['honest'])
+  test('limits the rate of dials that end at once', async () => {
+    const [limit, startedMs] = [new DialLimit(), performance.now()]
+    for (let nth = 0; nth < DIALS.burst + 5; nth++) await limit.run(soon(), async () => undefined)
+    expect(performance.now() - startedMs).toBeGreaterThan(4 * DIALS.everyMs)
   })
 })
 
