@@ -15,8 +15,6 @@ export type BlobSource = {
    * free, any chunk that has its own ArrayBuffer.
    */
   read(offset: number, length: number, signal: AbortSignal): AsyncIterable<Uint8Array>
-  /** Set if a read costs as much as one from offset 0. */
-  readonly readsFromStart?: true
   /** Fills a reusable buffer with the bytes from `offset`. */
   readInto?(buffer: Uint8Array, offset: number): Promise<void>
   /** Releases the source's resources. Idempotent. */

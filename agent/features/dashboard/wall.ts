@@ -5,20 +5,19 @@
  * The main listener cannot do this job, since it must never be offered as a service.
  */
 
-import { once } from 'node:events'
-import type { IncomingMessage, Server } from 'node:http'
-import type { AddressInfo, Socket } from 'node:net'
+import type { IncomingMessage } from 'node:http'
 import { setTimeout as delay } from 'node:timers/promises'
 import { AgentError, reasonOf } from '../../base/error.ts'
+import type { Log } from '../../base/log.ts'
 import { SHARED_SERVICE } from '../../base/reserved-names.ts'
 import { Turns } from '../../base/turns.ts'
 import type { AdmissionControl } from '../../engine/networks/admission-control.ts'
-import { guardPort } from '../../linux/sockets/exclusive-ports.ts'
+import { endWith } from '../../engine/tunnels/splice.ts'
 import type { Call, Route } from '../../tools/api/route.ts'
-import { containerFault } from '../../tools/http/caller.ts'
 import { ConnectionLimit } from '../../tools/http/connection-limit.ts'
-import { serializeRequests } from '../../tools/http/pipelining.ts'
-import { readInTurns, takeTurn } from '../../tools/http/user-turns.ts'
+import { handOverTo } from '../../tools/http/handover.ts'
+import { listen } from '../../tools/http/listener.ts'
+import { queueRequests } from '../../tools/http/request-queue.ts'
 import { answerOf, hostRefusal, pageRefusal } from '../services/browser/web-pages.ts'
 import { serviceName } from '../services/internal-names.ts'
 import type { Router } from '../services/router.ts'
@@ -158,31 +157,44 @@ export class Wall {
       response.writeHead(answer.status, answer.headers).end(answer.body)
     }
     stack.use(site)
-    const server = serverOf({ serve }, (request) => sessions.isSharedKey(bearerOf(request)))
-    await once(server.listen(0, '127.0.0.1'), 'listening')
-    stack.defer(() => server.close().closeAllConnections())
-    stack.use(await guardPort(server, undefined, log))
-    const { port } = server.address() as AddressInfo
+    const { port } = stack.use(await serveWall({ serve }, (request) => sessions.isSharedKey(bearerOf(request)), log))
     stack.use(routed.offers.offerBuiltIn(SHARED_SERVICE, port, 'agent dashboard --unshare'))
     this.port = port
     return stack.move()
   }
 }
 
-export function serverOf(site: Pick<Site, 'serve'>, hasKey: (request: IncomingMessage) => boolean): Server {
+/** Serves the site on a free port of 127.0.0.1 until disposed. */
+export async function serveWall(
+  site: Pick<Site, 'serve'>,
+  hasKey: (request: IncomingMessage) => boolean,
+  log: Log,
+): Promise<Disposable & { port: number }> {
   const { createServer } = process.getBuiltinModule('node:http')
-  const server = createServer(TIMEOUTS_MS, (request, response) => {
-    void containerFault(request.socket)
-      .then((fault) =>
-        fault === undefined ? site.serve(request, response) : void response.writeHead(403).end(`${fault}\n`),
-      )
-      .catch(() => response.destroy())
-  })
   const connections = new ConnectionLimit(CONNECTIONS_MAX)
-  server.prependListener('connection', (socket: Socket) => readInTurns(socket))
-  server.on('connection', (socket: Socket) => connections.add(socket, socket))
-  // All who come through a tunnel count as the agent's user, so those without the key must stay idle, and go first.
-  server.on('request', (request, response) => hasKey(request) && connections.use(request.socket, response))
-  serializeRequests(server, takeTurn)
-  return server
+  const server = createServer(TIMEOUTS_MS, (request, response) => {
+    // All who come through a tunnel count as the agent's user, so those without the key must stay idle, and go first.
+    if (hasKey(request)) connections.use(request.socket, response)
+    site.serve(request, response).catch(() => response.destroy())
+  })
+  queueRequests(server)
+  using stack = new DisposableStack()
+  stack.defer(() => server.close())
+  const listener = await listen({
+    address: { host: '127.0.0.1', port: 0 },
+    ownership: 'guarded',
+    callers: 'users',
+    connections,
+    serve: handOverTo(server),
+    refuse(socket, error) {
+      endWith(socket, `HTTP/1.1 403 Forbidden\r\nConnection: close\r\n\r\n${reasonOf(error)}\n`)
+    },
+    onError: (error) => log.warn({ reason: error.message }, 'dashboard.accept_failed'),
+    log,
+  })
+  stack.defer(() => {
+    void listener.close()
+    for (const socket of connections) socket.destroy()
+  })
+  return Object.assign(stack.move(), { port: listener.address.port })
 }

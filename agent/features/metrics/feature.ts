@@ -7,7 +7,6 @@ import type { MetricTable } from '../../base/metric.ts'
 import { counter, gauge } from '../../base/metric.ts'
 import { VERSION } from '../../base/version.ts'
 import type { Part } from '../../feature.ts'
-import { takeTurn } from '../../tools/http/user-turns.ts'
 import { metricsRoutes } from './api.ts'
 import { Counts } from './counts.ts'
 import { EXPOSITION_TYPE, exposition } from './exposition.ts'
@@ -66,10 +65,8 @@ export class AgentMetrics {
       routes: metricsRoutes(async () => ({ text: await this.#text(parts, await measureLagSeconds()) })),
       http: (app) => {
         this.#http.watch(app)
-        app.get('/metrics', async (request, reply) => {
+        app.get('/metrics', async (_request, reply) => {
           const lagSeconds = await measureLagSeconds()
-          // Measuring has ended the user's turn.
-          await takeTurn(request.raw.socket)
           return await reply.type(EXPOSITION_TYPE).send(await this.#text(parts, lagSeconds))
         })
       },

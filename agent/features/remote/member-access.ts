@@ -15,7 +15,7 @@ import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import type { Caller, Right } from '../../tools/api/caller.ts'
 import type { Guard, Need } from '../../tools/api/remote-server.ts'
 import type { RemoteConfig } from './keys.ts'
-import { connectionOn, PacedSocket } from './member-connection.ts'
+import { connectionOn } from './member-connection.ts'
 
 /** For all members of one network together. */
 const STREAMS_MAX = 128
@@ -61,8 +61,8 @@ export class MemberAccess implements Disposable {
 
   #accept(stream: Stream, membership: Membership, peerId: string): void {
     const { admission } = this.#deps
-    const { audit, gate } = admission
-    const connection = new PacedSocket(connectionOn(stream), gate.memberOf(membership.network, peerId) ?? membership)
+    const { audit } = admission
+    const connection = connectionOn(stream)
     connection.once('close', () => this.#open.delete(connection))
     const who = () => ({ network: membership.name, peerId, name: admission.connectedAs(membership, peerId) })
     const noteRefusal = (why: string, route: string) =>

@@ -1,4 +1,5 @@
 /** Answers restic's requests, from members and from this node's own clients, as far as the policy allows. Wire format: protocols/restic/spec.md. */
+
 import type { IncomingMessage, ServerResponse } from 'node:http'
 import { pipeline } from 'node:stream/promises'
 import type { Stream } from '@libp2p/interface'
@@ -16,9 +17,9 @@ import { allowHint } from '../../engine/credentials/missing-right.ts'
 import { waitWhile } from '../../engine/networks/catching-up.ts'
 import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import type { CreditStream } from '../../engine/tunnels/credit-stream.ts'
-import { serializeRequests } from '../../tools/http/pipelining.ts'
 import { rangeOf } from '../../tools/http/ranges.ts'
-import { connectionOn, PacedSocket } from '../remote/member-connection.ts'
+import { queueRequests } from '../../tools/http/request-queue.ts'
+import { connectionOn } from '../remote/member-connection.ts'
 import type { Repositories } from './repositories.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')
@@ -46,14 +47,13 @@ export class ResticServer {
 
   constructor(deps: Deps) {
     this.#deps = deps
-    // No deep pipelines, as in the API: they need no grant.
-    serializeRequests(this.#http, undefined, 0)
+    queueRequests(this.#http)
   }
 
   accept(network: ClosedNetwork, stream: Stream, peerId: string): void {
     const client: Client = { network, peerId }
     const isAllowed = () => client.repository === undefined || !this.#refusal(client, client.repository)
-    const connection = new PacedSocket(watchedConnection(stream, isAllowed), network.memberOf(peerId) ?? network)
+    const connection = watchedConnection(stream, isAllowed)
     this.#clients.set(connection, client)
     this.#http.emit('connection', connection)
   }
@@ -118,7 +118,6 @@ export class ResticServer {
       // Node holds the body to this length.
       const sizeBytes = Number(headers['content-length'])
       if (!Number.isSafeInteger(sizeBytes)) throw new AgentError('usage', 'an upload needs a Content-Length')
-      if (request.socket instanceof PacedSocket) request.socket.expectBody(sizeBytes - request.readableLength)
       const body = request.iterator({ destroyOnReturn: false })
       await repositories.put(network, target, { sizeBytes, body, quotaBytes: quotaBytes() ?? 0 })
     } else if (target.is !== 'repository' || method !== 'POST') throw new AgentError('usage', 'not a request of restic')

@@ -1,15 +1,13 @@
 /**
- * Limits the buffers of this thread's TCP connections, in the kernel and in Node. They count against the service's memory limit, and Linux lets each grow to megabytes,
- * so a few hundred clients that stop reading would stall the agent. Only a backlog counts: what a connection holds beyond what it has just moved.
+ * Limits the buffers of this thread's TCP connections, in the kernel and in Node. They count against the service's
+ * memory limit, and Linux lets each grow to megabytes, so a few hundred clients that stop reading would stall the
+ * agent. Only a backlog counts: what a connection holds beyond what it has just moved.
  */
 import { subscribe, unsubscribe } from 'node:diagnostics_channel'
 import type { Socket } from 'node:net'
-import { overflowOf, sumOf } from '../../base/largest-group.ts'
+import { overflowOf } from '../../base/largest-group.ts'
 import type { Log } from '../../base/log.ts'
 import { parserBytesOf } from '../../base/parser-bytes.ts'
-import { rangeOf, siteOf } from '../../engine/mesh/addresses.ts'
-import { waitingBytesOf } from '../../tools/http/pipelining.ts'
-import { accountBehind } from '../../tools/http/user-turns.ts'
 import { discardOnClose, limitUnsent, queuedBytes } from './kernel-sockets.ts'
 
 /** An eighth of the unit's MemoryHigh. */
@@ -21,14 +19,6 @@ const LOOPBACK = /^(?:::1$|(?:::ffff:)?127\.)/
 
 /** Internal to Node. Unlike the socket's own counts, these include what TLS reads and writes. */
 type Handle = { fd: number; bytesRead: number; bytesWritten: number; close(done?: () => void): void }
-type Watched = { ownerOf: () => string | Promise<number>; movedBytes: number }
-
-const payers = new WeakMap<Socket, string>()
-
-/** Counts a connection to an application against the member that it serves. */
-export function chargeBuffers(socket: Socket, peerId: string): void {
-  payers.set(socket, peerId)
-}
 
 /**
  * Resets the connection if it closes with more than `bytesMax` queued. The kernel would keep that for minutes, where no limit counts it, and a peer can
@@ -47,8 +37,9 @@ export function limitLeftover(socket: Socket, bytesMax: number): void {
 export class SocketBuffers implements Disposable {
   readonly #log: Pick<Log, 'warn'>
   readonly #bytesMax: number
-  readonly #sockets = new Map<Socket, Watched>()
-  readonly #timer = setInterval(() => void this.#check(), CHECK_MS).unref()
+  /** The bytes that each socket had read and written at the last check. */
+  readonly #movedBytes = new Map<Socket, number>()
+  readonly #timer = setInterval(() => this.#check(), CHECK_MS).unref()
 
   constructor(log: Pick<Log, 'warn'>, bytesMax = BACKLOG_BYTES_MAX) {
     this.#log = log
@@ -65,46 +56,39 @@ export class SocketBuffers implements Disposable {
 
   readonly #onAccepted = (message: unknown) => {
     const { socket } = message as { socket: Socket }
-    this.#watch(socket, () => accountBehind(socket))
+    this.#watch(socket)
   }
 
   readonly #onDialled = (message: unknown) => {
     const { socket } = message as { socket: Socket }
-    socket.once('connect', () => this.#watch(socket, () => `port ${socket.remotePort}`))
+    socket.once('connect', () => this.#watch(socket))
   }
 
-  #watch(socket: Socket, ownerOnLoopback: Watched['ownerOf']): void {
+  #watch(socket: Socket): void {
     const [handle, address] = [handleOf(socket), socket.remoteAddress]
     if (!handle || address === undefined) return
-    const isLoopback = LOOPBACK.test(address)
-    limitUnsent(handle.fd, UNSENT_BYTES_MAX[isLoopback ? 'loopback' : 'remote'])
-    this.#sockets.set(socket, { ownerOf: isLoopback ? ownerOnLoopback : () => siteOf(rangeOf(address)), movedBytes: 0 })
-    socket.once('close', () => this.#sockets.delete(socket))
+    limitUnsent(handle.fd, UNSENT_BYTES_MAX[LOOPBACK.test(address) ? 'loopback' : 'remote'])
+    this.#movedBytes.set(socket, 0)
+    socket.once('close', () => this.#movedBytes.delete(socket))
   }
 
-  /** Above the limit, the user, member or site (/24, /48) with the largest backlog loses its fullest connection. */
-  async #check(): Promise<void> {
-    const backlogs = [...this.#sockets].flatMap(([socket, watched]) => {
+  /** Above the limit, resets the connections with the largest backlogs. */
+  #check(): void {
+    const backlogs = [...this.#movedBytes].flatMap(([socket, beforeBytes]) => {
       const handle = handleOf(socket)
       if (!handle) return []
-      const before = watched.movedBytes
-      watched.movedBytes = handle.bytesRead + handle.bytesWritten
-      const ownBytes = socket.readableLength + socket.writableLength + waitingBytesOf(socket) + parserBytesOf(socket)
-      const bytes = ownBytes + queuedBytes(handle.fd) - (watched.movedBytes - before)
-      return bytes > 0 ? { socket, bytes, watched } : []
+      const movedBytes = handle.bytesRead + handle.bytesWritten
+      this.#movedBytes.set(socket, movedBytes)
+      const ownBytes = socket.readableLength + socket.writableLength + parserBytesOf(socket)
+      const bytes = ownBytes + queuedBytes(handle.fd) - (movedBytes - beforeBytes)
+      return bytes > 0 ? { socket, fd: handle.fd, bytes } : []
     })
-    if (sumOf(backlogs) <= this.#bytesMax) return
-    const owners = await Promise.all(
-      backlogs.map(async ({ socket, watched }) => payers.get(socket) ?? watched.ownerOf()),
-    )
-    const groups = Map.groupBy(backlogs, (_, nth) => owners[nth]).values()
-    const evicted = [...overflowOf(groups, ({ bytes }) => bytes, this.#bytesMax)]
-    for (const { socket } of evicted) {
-      const handle = handleOf(socket)
-      if (handle) discardOnClose(handle.fd)
-      socket.destroy()
-    }
-    this.#log.warn({ connections: evicted.length, bytes: sumOf(evicted) }, 'socket.buffers_full')
+    const evicted = overflowOf(backlogs, ({ bytes }) => bytes, this.#bytesMax)
+    if (evicted.length === 0) return
+    for (const { fd } of evicted) discardOnClose(fd)
+    for (const { socket } of evicted) socket.destroy()
+    const bytes = evicted.reduce((sum, one) => sum + one.bytes, 0)
+    this.#log.warn({ connections: evicted.length, bytes }, 'socket.buffers_full')
   }
 }
 

@@ -2,11 +2,12 @@
  * Serves the API on connections from other machines, which are handed to it together with a guard. It listens nowhere itself. No body is parsed
  * and no handler runs before the guard has agreed, and routes that are not marked `remote` are refused whatever the guard says.
  */
+
 import type { IncomingMessage } from 'node:http'
 import { type Duplex, Readable } from 'node:stream'
 import type { FastifyInstance, FastifyRequest } from 'fastify'
 import { AgentError } from '../../base/error.ts'
-import { serializeRequests } from '../http/pipelining.ts'
+import { queueRequests } from '../http/request-queue.ts'
 import type { Access, Caller, Right } from './caller.ts'
 import type { Awaitable, Route } from './route.ts'
 import { type ApiServerOptions, makeApp, Work } from './server.ts'
@@ -58,8 +59,7 @@ export class RemoteServer implements AsyncDisposable {
   static async start(options: Omit<ApiServerOptions, 'socket' | 'mode'>): Promise<RemoteServer> {
     const remote = new RemoteServer(options)
     await remote.#app.ready()
-    // No deep pipelines: dropping thousands of requests takes a third of a second, and needs no grant.
-    serializeRequests(remote.#app.server, undefined, 0)
+    queueRequests(remote.#app.server)
     // Node starts to enforce its timeout for headers on this event.
     remote.#app.server.emit('listening')
     return remote

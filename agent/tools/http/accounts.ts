@@ -1,4 +1,7 @@
-/** Which uids count as one user when limits are shared. A user's containers have thousands, and a directory service gives people any. */
+/**
+ * Which uids count as one user in the limit on connections. A user's containers have thousands of uids, and a directory
+ * service can give a person any uid.
+ */
 import { accountFile, rangesIn, usersIn } from '../../linux/account-files.ts'
 
 /** FreeIPA assigns subordinate ids from here, in ranges of this size, and lists them in no file. */

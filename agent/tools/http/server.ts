@@ -7,7 +7,7 @@
  */
 
 import type { IncomingHttpHeaders, Server } from 'node:http'
-import type { Server as Listener, Socket } from 'node:net'
+import type { Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import fastify, { type FastifyInstance, type FastifyReply } from 'fastify'
 import { AgentError, reasonOf } from '../../base/error.ts'
@@ -15,18 +15,15 @@ import type { Log } from '../../base/log.ts'
 import { checkedTarget } from '../../base/parse-url.ts'
 import { printable } from '../../base/printable.ts'
 import { listenError } from '../../linux/sockets/bound-sockets.ts'
-import { guardPort } from '../../linux/sockets/exclusive-ports.ts'
-import { listenOnIpv6Too } from '../../linux/sockets/ipv6-loopback.ts'
-import type { HttpAddress } from '../config/values.ts'
+import { type HttpAddress, showHttp } from '../config/values.ts'
 import { containerFault } from './caller.ts'
 import { ConnectionLimit } from './connection-limit.ts'
+import { allowHalfClose, handOverTo, peek } from './handover.ts'
+import { type Listener, listen } from './listener.ts'
 import { LOOP_ID } from './outbound.ts'
-import { serializeRequests } from './pipelining.ts'
 import { querystringParser } from './query.ts'
+import { queueRequests } from './request-queue.ts'
 import { SCHEMALESS } from './schemaless.ts'
-import { refuseTwins } from './twin-sockets.ts'
-import { limitUnreadResponses } from './unread-responses.ts'
-import { readInTurns, takeTurn } from './user-turns.ts'
 
 /** Long enough for a file name. */
 const PARAMETER_LENGTH_MAX = 300
@@ -42,7 +39,7 @@ const KEEP_ALIVE_MS = 30_000
 const HTTP2_PREFACE = 'PRI * HTTP/2.0'
 /** At shutdown, how long a new connection has to send its request. Local clients send it immediately. */
 const FIRST_BYTES_MS_MAX = 100
-/** Node takes a client that closes its side for gone. One such as `nc -N` still wants its response, and gets a quick one. */
+/** A client that closes its side is usually gone. One such as `nc -N` still wants its response, and gets a quick one. */
 const HALF_CLOSED_MS_MAX = 250
 /** Grace period for requests in flight at shutdown. systemd allows 5 s for the whole shutdown. */
 const CLOSE_MS_MAX = 500
@@ -62,23 +59,17 @@ export class HttpServer implements AsyncDisposable {
   /** The base URL, such as `http://127.0.0.1:7478`. */
   readonly url: string
   readonly #app: FastifyInstance
-  readonly #ipv6: Listener | undefined
-  readonly #guard: Disposable
+  readonly #listener: Listener
+  readonly #connections: ConnectionLimit
   /** Connections whose HTTP version is not known yet. */
   readonly #undecided: ReadonlySet<Socket>
 
-  private constructor(
-    app: FastifyInstance,
-    ipv6: Listener | undefined,
-    guard: Disposable,
-    url: string,
-    undecided: ReadonlySet<Socket>,
-  ) {
+  private constructor(app: FastifyInstance, listener: Listener, connections: ConnectionLimit, undecided: Set<Socket>) {
     this.#app = app
-    this.#ipv6 = ipv6
-    this.#guard = guard
+    this.#listener = listener
+    this.#connections = connections
     this.#undecided = undecided
-    this.url = url
+    this.url = `http://${showHttp(listener.address)}`
   }
 
   /**
@@ -87,7 +78,7 @@ export class HttpServer implements AsyncDisposable {
    * @throws {AgentError} `taken` when the port is in use.
    */
   static async start(
-    { host, port, fds }: HttpAddress,
+    address: HttpAddress,
     register: (app: FastifyInstance) => void,
     log: Log,
     http2?: Http2Handler,
@@ -121,26 +112,31 @@ export class HttpServer implements AsyncDisposable {
     })
     // A parsed body can take fifty times its size, and Fastify would parse one even for a URL that has no route.
     app.removeAllContentTypeParsers()
-    limitUnreadResponses(app)
     register(app)
-    const undecided = http2 === undefined ? new Set<Socket>() : dispatchByVersion(app.server, http2)
     const connections = new ConnectionLimit(CONNECTIONS_MAX)
-    app.server.on('connection', (socket: Socket) => connections.add(socket, socket))
     app.server.on('request', ({ socket }, response) => connections.use(socket, response))
-    serializeRequests(app.server, takeTurn)
-    await refuseTwins(app.server, port)
+    queueRequests(app.server)
+    await app.ready()
+    const undecided = new Set<Socket>()
     try {
-      const where = { host, port, fd: fds?.tcp }
-      await app.listen(where)
+      const listener = await listen({
+        address,
+        ownership: 'guarded',
+        isOnIpv6Too: true,
+        refusesTwins: true,
+        // Podman may come with a pass, so each request is checked instead.
+        callers: 'anyone',
+        connections,
+        serve: dispatcherFor(app.server, http2, undecided),
+        onError: (error) => log.warn({ reason: error.message }, 'http.accept_failed'),
+        log,
+      })
+      return new HttpServer(app, listener, connections, undecided)
     } catch (cause) {
+      app.server.close()
       await app.close()
-      throw listenError({ what: 'the HTTP server', flag: '--http', host, port }, cause)
+      throw listenError({ what: 'the HTTP server', flag: '--http', ...address }, cause)
     }
-    const address = app.server.address()
-    const bound = typeof address === 'object' && address !== null ? address.port : port
-    const guard = await guardPort(app.server, fds, log)
-    const ipv6 = await listenOnIpv6Too(app.server, { fd: fds?.ipv6 }, log)
-    return new HttpServer(app, ipv6, guard, `http://${host.includes(':') ? `[${host}]` : host}:${bound}`, undecided)
   }
 
   /**
@@ -148,64 +144,38 @@ export class HttpServer implements AsyncDisposable {
    * later clients wait for the next agent process.
    */
   async [Symbol.asyncDispose](): Promise<void> {
-    this.#app.server.close()
-    this.#guard[Symbol.dispose]()
-    const closed = new Promise((resolve) => this.#ipv6?.close(resolve) ?? resolve(undefined))
+    const closed = this.#listener.close()
+    this.#app.server.closeIdleConnections()
     if (this.#undecided.size > 0) await delay(FIRST_BYTES_MS_MAX)
-    const late = setTimeout(() => this.#app.server.closeAllConnections(), CLOSE_MS_MAX)
+    using _late = setTimeout(() => {
+      for (const socket of this.#connections) socket.destroy()
+    }, CLOSE_MS_MAX)
     for (const socket of this.#undecided) socket.destroy()
+    this.#app.server.close()
     await Promise.all([this.#app.close(), closed])
-    clearTimeout(late)
   }
 }
 
-/** Peeks at the first bytes of each connection to dispatch it by HTTP version. Returns the live set of undecided connections. */
-function dispatchByVersion(server: Server, http2: Http2Handler): ReadonlySet<Socket> {
-  const undecided = new Set<Socket>()
-  const listeners = server.listeners('connection') as ((socket: Socket) => void)[]
-  server.removeAllListeners('connection')
-  server.on('connection', (socket: Socket) => {
+/** Returns the function that passes a connection on by its HTTP version. Until that is known, it is in `undecided`. */
+function dispatcherFor(server: Server, http2: Http2Handler | undefined, undecided: Set<Socket>) {
+  const startOf = (bytes: Buffer) => bytes.toString('latin1', 0, HTTP2_PREFACE.length)
+  const isDecisive = (bytes: Buffer) =>
+    bytes.length >= HTTP2_PREFACE.length || !HTTP2_PREFACE.startsWith(startOf(bytes))
+  const http1 = handOverTo(server)
+  allowHalfClose(server)
+  return async (socket: Socket): Promise<void> => {
     undecided.add(socket)
-    let bytes = Buffer.alloc(0)
-    const late = setTimeout(() => socket.destroy(), HEADERS_MS_MAX)
-    const failed = () => socket.destroy()
-    const over = () => {
-      undecided.delete(socket)
-      clearTimeout(late)
-      socket.off('readable', look)
-      socket.off('end', failed)
-      socket.off('error', failed)
-      socket.off('close', over)
-    }
-    const look = () => {
-      // Without a size, Node returns only the first chunk, and the others would overtake it.
-      const more = socket.read(socket.readableLength || undefined) as Buffer | null
-      if (more === null) return
-      bytes = Buffer.concat([bytes, more])
-      const start = bytes.toString('latin1', 0, HTTP2_PREFACE.length)
-      // Unshifted bytes become readable again immediately, so hold them until the version is known.
-      if (start.length < HTTP2_PREFACE.length && HTTP2_PREFACE.startsWith(start)) return
-      over()
-      if (start === HTTP2_PREFACE) {
-        socket.unshift(bytes)
-        return void admit(socket, http2)
-      }
-      readInTurns(socket, HALF_CLOSED_MS_MAX)
-      for (const listener of listeners) listener.call(server, socket)
-      socket.push(bytes)
-    }
-    socket.on('readable', look)
-    socket.once('end', failed)
-    socket.once('error', failed)
-    socket.once('close', over)
-  })
-  return undecided
-}
-
-async function admit(socket: Socket, serve: Http2Handler): Promise<void> {
-  socket.on('error', () => undefined)
-  if ((await containerFault(socket)) !== undefined || socket.destroyed) socket.destroy()
-  else serve(socket)
+    const bytes = await peek(socket, isDecisive, HEADERS_MS_MAX)
+    undecided.delete(socket)
+    if (bytes === undefined) return
+    if (http2 === undefined || startOf(bytes) !== HTTP2_PREFACE) {
+      socket.once('end', () =>
+        setTimeout(() => socket.end(), socket.bytesWritten === 0 ? HALF_CLOSED_MS_MAX : 0).unref(),
+      )
+      http1(socket)
+    } else if ((await containerFault(socket)) !== undefined || socket.destroyed) socket.destroy()
+    else http2(socket)
+  }
 }
 
 /** Refuses requests that the agent itself sent. */

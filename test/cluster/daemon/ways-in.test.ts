@@ -12,12 +12,10 @@ import type { AddressInfo } from 'node:net'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { DnsConfView, NameList } from '../../../agent/features/services/names/schemas.ts'
 import type { ForwardEvent, ServiceDetail } from '../../../agent/features/services/schemas.ts'
-import { TUNNELS_PER_PEER_MAX } from '../../../protocols/tunnel/tunnel.ts'
 import { freePort, type RealAgent, run, until } from '../../support/agents.ts'
 import { nodeClient, pythonClient, useXds, whoServer } from '../../support/grpc-clients.ts'
 import { ENVOY, has, needs } from '../../support/needs.ts'
 import { startDnsmasq, startEnvoy, startHaproxy } from '../../support/other-programs.ts'
-import { connectAs, NOBODY } from '../../support/users.ts'
 import { webServer } from '../../support/web-server.ts'
 import { allSee, invite, joinWith, Lab, refuses, SOON_MS_MAX, says } from '../members.ts'
 
@@ -142,32 +140,6 @@ describe('services by their names', () => {
     expect(stdout).toMatch(/service:connect web/)
     expect(stdout).toMatch(/403$/)
   })
-
-  test(
-    'a user who fills a name with tunnels does not keep others from the proxy',
-    needs('root', 'curl', 'dig'),
-    async () => {
-      const place = { hostname: await lookup('web.home.internal'), port: ports.web ?? 0 }
-      using held = new DisposableStack()
-      let [arrived, refused] = [0, 0]
-      web.on('connection', () => arrived++)
-      // On a slow machine, it would close the first connections before the last have arrived.
-      Object.assign(web, { headersTimeout: 0, requestTimeout: 0 })
-      // More than the member accepts, and fewer than the name's own limit.
-      for (let batch = 0; batch < TUNNELS_PER_PEER_MAX / 128; batch++) {
-        for (const socket of await Promise.all(Array.from({ length: 128 }, () => connectAs(NOBODY, place)))) {
-          held.defer(() => void socket.destroy())
-          socket.on('error', () => refused++).resume()
-        }
-        // Thousands that open at once would time out on a slow machine.
-        await until(() => arrived + refused >= 128 * (batch + 1), { what: 'the batch is through', ms: SOON_MS_MAX })
-      }
-      await until(() => refused >= 32, { what: 'all tunnels to the member are in use', ms: SOON_MS_MAX })
-      const proxy = ['--noproxy', '', '-x', `http://${proxies.get(client)}`]
-      const { stdout, stderr } = await run('curl', ['-sS', ...proxy, 'http://web.home.internal/x'])
-      expect(stdout, stderr).toBe('web /x')
-    },
-  )
 
   test('HTTP/2, WebSocket and UDP clients connect by the address', needs('dig'), async () => {
     const h2 = connectHttp2(`http://${await lookup('h2.home.internal')}:${ports.h2}`)

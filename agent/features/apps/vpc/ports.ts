@@ -22,7 +22,6 @@ import type { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
 import { CreditStream } from '../../../engine/tunnels/credit-stream.ts'
 import { splice } from '../../../engine/tunnels/splice.ts'
 import { TunnelStream } from '../../../engine/tunnels/tunnel-stream.ts'
-import { chargeBuffers } from '../../../linux/sockets/socket-buffers.ts'
 import type { Router } from '../../services/router.ts'
 import { refuse } from '../../services/tunnels/acceptor.ts'
 import type { Flow } from '../../services/tunnels/flows.ts'
@@ -73,21 +72,14 @@ export class Ports implements AsyncDisposable {
   }
 
   /** @throws {AgentError} `not-allowed`, `limit`, `failed`; errors of the stream pass through */
-  async open(peerId: string, request: PortRequest, signal: AbortSignal, client?: Socket): Promise<Duplex> {
+  async open(peerId: string, request: PortRequest, signal: AbortSignal): Promise<Duplex> {
     const { network, router } = this.#deps
     if (peerId === network.self) return await this.#connect(request, signal)
-    const open = async (limited: AbortSignal, account: number) => ({
-      stream: await this.#openRemote(peerId, request, account, limited),
-    })
-    return (await router.dialer.shares.open({ peerId, client }, signal, open)).stream
+    const open = async () => ({ stream: await this.#openRemote(peerId, request, signal) })
+    return (await router.dialer.limit.open({ peerId }, signal, open)).stream
   }
 
-  async #openRemote(
-    peerId: string,
-    request: PortRequest,
-    account: number,
-    signal: AbortSignal,
-  ): Promise<TunnelStream | CreditStream> {
+  async #openRemote(peerId: string, request: PortRequest, signal: AbortSignal): Promise<TunnelStream | CreditStream> {
     const { network } = this.#deps
     const tunnel = new TunnelStream(await network.scope.openStream(peerId, PORT_PROTOCOL, signal))
     try {
@@ -97,12 +89,7 @@ export class Ports implements AsyncDisposable {
       if (answer.error !== undefined)
         throw new AgentError(answer.error === 'refused' ? 'not-allowed' : 'failed', answer.why || answer.error)
       const mayServe = () => mayHost(network, peerId, request.app)
-      return this.#begin(
-        tunnel,
-        credit && answer.credit === true,
-        { direction: 'out', peerId, mayServe, account },
-        request,
-      )
+      return this.#begin(tunnel, credit && answer.credit === true, { direction: 'out', peerId, mayServe }, request)
     } catch (error) {
       tunnel.destroy(error as Error)
       throw error
@@ -133,7 +120,6 @@ export class Ports implements AsyncDisposable {
     const { credit = false } = request
     tunnel.writeFrame(encodeTunnelAnswer({ credit }))
     const opened = this.#begin(tunnel, credit, { direction: 'in', peerId, rule: decision.rule.text }, request)
-    chargeBuffers(socket, peerId)
     void splice(socket, opened)
     permits.add(opened, isAllowed)
   }
@@ -188,7 +174,7 @@ export class Ports implements AsyncDisposable {
   #begin(
     tunnel: TunnelStream,
     hasCredit: boolean,
-    way: Pick<Flow, 'direction' | 'peerId' | 'rule' | 'mayServe' | 'account'>,
+    way: Pick<Flow, 'direction' | 'peerId' | 'rule' | 'mayServe'>,
     { app: service, port }: PortRequest,
   ): TunnelStream | CreditStream {
     const { network, router } = this.#deps

@@ -1,5 +1,3 @@
-/** Carries out what the local API is asked about VPCs and about ports that are not offered. */
-import type { Socket } from 'node:net'
 import { type Range, rangeFault, rangeIn } from '../../../../protocols/vpc/range.ts'
 import { AgentError } from '../../../base/error.ts'
 import { allowHint } from '../../../engine/credentials/missing-right.ts'
@@ -89,9 +87,9 @@ export class VpcRequests {
       throw new AgentError('not-allowed', decision.missing, {
         next: allowHint(membership.self.name, `run:exec ${app}`, network),
       })
-    const open = (_: unknown, limited: AbortSignal, client?: Socket) => {
+    const open = (_: unknown, limited: AbortSignal) => {
       const now = find(site.network.id)
-      return now.site.vpcs.ports.open(now.peerId, { app, slot: now.slot, port: target }, limited, client)
+      return now.site.vpcs.ports.open(now.peerId, { app, slot: now.slot, port: target }, limited)
     }
     const options: Omit<ForwardOptions, 'port' | 'onRefused'> = {
       name: `${ref}:${target}`,

@@ -13,12 +13,12 @@ import { onAbort } from '../../../base/abort.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { printable } from '../../../base/printable.ts'
+import { Slots } from '../../../base/slots.ts'
 import type { BlobSource } from '../../../engine/content/content.ts'
 import { markWithoutRights } from '../../../engine/content/store/holds.ts'
 import { giveBack } from '../../../linux/memory.ts'
 import { rangeOf } from '../../../tools/http/ranges.ts'
 import { hangUpOf, refuseBrowsers } from '../../../tools/http/server.ts'
-import { accountBehind, queueLongTask, takeTurn } from '../../../tools/http/user-turns.ts'
 import { hashPartOf } from '../closures.ts'
 import { listNar } from '../formats/listing.ts'
 import { digestOfNarFile, formatCacheInfo, formatNarinfo, type Narinfo } from '../formats/narinfo.ts'
@@ -28,8 +28,8 @@ import type { Caller, Substituter } from './substituter.ts'
 
 const TEXT = 'text/plain; charset=utf-8'
 const METHODS = ['GET', 'HEAD']
-/** How much of a NAR is listed in one step: at most a few milliseconds of work. */
-const LISTED_BYTES = 16 * 1024
+/** Listings that are made at a time, since each is held whole in memory. */
+const LISTINGS_MAX = 2
 
 type Deps = {
   substituter: Pick<Substituter, 'narinfo' | 'narSize' | 'openNar'>
@@ -44,6 +44,7 @@ export function registerNixRoutes(
   server: FastifyInstance,
   { substituter, sideFiles, refusal, storeDirectory, log }: Deps,
 ): void {
+  const listings = new Slots(LISTINGS_MAX)
   refuseBrowsers(server, '/nix/')
   server.route({
     method: METHODS,
@@ -61,7 +62,7 @@ export function registerNixRoutes(
       try {
         const caller = await callerOf(reply, refusal, hangUp)
         const { narinfo, refusals } = await substituter.narinfo(hashPart, caller)
-        if (narinfo && kind === 'ls') return await answerListing(reply, narinfo, substituter, caller)
+        if (narinfo && kind === 'ls') return await answerListing(reply, narinfo, substituter, caller, listings)
         if (narinfo) return await reply.type('text/x-nix-narinfo').send(formatNarinfo(narinfo))
         return absent(reply, refusals)
       } catch (error) {
@@ -85,7 +86,7 @@ async function callerOf(
   signal: AbortSignal,
 ): Promise<Caller> {
   const mayPush = (await refusal(request.raw.socket)) === undefined
-  if (!mayPush) markWithoutRights(signal, () => raw.destroy(), await accountBehind(request.raw.socket))
+  if (!mayPush) markWithoutRights(signal, () => raw.destroy())
   return { mayPush, signal }
 }
 
@@ -95,31 +96,17 @@ async function answerListing(
   { path, narHash }: Narinfo,
   substituter: Deps['substituter'],
   caller: Caller,
+  listings: Slots,
 ): Promise<FastifyReply> {
   const hangUp = caller.signal
   const source = await substituter.openNar(narHash, hashPartOf(path), caller)
   if (!source) return absent(reply, [])
   try {
-    const { socket } = reply.request
-    await queueLongTask('nix', socket, hangUp)
-    const listing = await listNar(inTurns(socket, source.read(0, source.sizeBytes, hangUp), hangUp))
+    const free = await listings.take(hangUp)
+    const listing = await listNar(source.read(0, source.sizeBytes, hangUp)).finally(free)
     return await reply.type('application/json').send(listing)
   } finally {
     await source.close?.()
-  }
-}
-
-async function* inTurns(
-  socket: Socket,
-  chunks: AsyncIterable<Uint8Array>,
-  hangUp: AbortSignal,
-): AsyncGenerator<Uint8Array> {
-  for await (const chunk of chunks) {
-    for (let at = 0; at < chunk.byteLength; at += LISTED_BYTES) {
-      await takeTurn(socket)
-      hangUp.throwIfAborted()
-      yield chunk.subarray(at, at + LISTED_BYTES)
-    }
   }
 }
 
@@ -176,19 +163,14 @@ async function answerNar(
       return reply.code(416).header('content-range', `bytes */${sizeBytes}`).type(TEXT).send('no such range\n')
     }
     const { offset, length } = range ?? { offset: 0, length: sizeBytes }
-    const reached = new AbortController()
-    if (offset > 0 && source.readsFromStart && !caller.mayPush)
-      await queueLongTask('nix', request.socket, AbortSignal.any([hangUp, reached.signal]))
     if (range) reply.code(206).header('content-range', `bytes ${offset}-${offset + length - 1}/${sizeBytes}`)
     narHeaders(reply, digest).header('content-length', length).hijack()
     reply.raw.writeHead(reply.statusCode, reply.getHeaders() as OutgoingHttpHeaders)
     // Once the response has started, closing the connection is the only way to signal an error.
-    await writeChunks(reply.raw, source.read(offset, length, hangUp), () => reached.abort(null)).catch(
-      (error: unknown) => {
-        if (!hangUp.aborted) log.warn({ digest, reason: reasonOf(error) }, 'nix.nar_send_failed')
-        reply.raw.destroy(error instanceof Error ? error : undefined)
-      },
-    )
+    await writeChunks(reply.raw, source.read(offset, length, hangUp)).catch((error: unknown) => {
+      if (!hangUp.aborted) log.warn({ digest, reason: reasonOf(error) }, 'nix.nar_send_failed')
+      reply.raw.destroy(error instanceof Error ? error : undefined)
+    })
     return reply
   } catch (error) {
     if (!hangUp.aborted) log.error({ digest, reason: reasonOf(error) }, 'nix.nar_failed')
@@ -203,10 +185,9 @@ const SHARED_BYTES_MAX = 4_096
  * Writes each chunk while the next is read, then frees it. The garbage collector counts objects, and would leave 60 MB
  * uncollected with twenty clients.
  */
-async function writeChunks(to: ServerResponse, chunks: AsyncIterable<Uint8Array>, onChunk: () => void): Promise<void> {
+async function writeChunks(to: ServerResponse, chunks: AsyncIterable<Uint8Array>): Promise<void> {
   let written = Promise.resolve()
   for await (const chunk of chunks) {
-    onChunk()
     await written
     written = new Promise((resolve, reject) => {
       to.write(chunk, (error) => {

@@ -203,9 +203,7 @@ export class Substituter implements AsyncDisposable {
     if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined) {
       return await this.#fromAnywhere(digest, wanted, caller, {
         peers: (options) =>
-          fetcher
-            .open(digest, { ...options, evenIfHere: true })
-            .then((source) => ({ ...narOf(source, options), readsFromStart: true as const })),
+          fetcher.open(digest, { ...options, evenIfHere: true }).then((source) => narOf(source, options)),
         upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush, wanted.isUnsigned).then(stored),
       })
     }

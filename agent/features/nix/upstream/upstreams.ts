@@ -19,10 +19,10 @@ import { decompressed, hasXzProgram } from '../../../base/compression.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { Recent } from '../../../base/recent.ts'
-import { SlotsByPeer } from '../../../base/slots.ts'
+import { Slots } from '../../../base/slots.ts'
 import type { BlobStore } from '../../../engine/content/content.ts'
 import type { SharedFetches } from '../../../engine/content/fetch/shared-fetches.ts'
-import { accountWithoutRights } from '../../../engine/content/store/holds.ts'
+import { isWithoutRights } from '../../../engine/content/store/holds.ts'
 import { UnattendedDownloads } from '../../../engine/content/unattended-downloads.ts'
 import { seemsToHaveToken } from '../../../tools/config/url-token.ts'
 import { hashPartOf } from '../closures.ts'
@@ -50,10 +50,11 @@ const SPOILT_MAX = 1_000
 const MEMBERS_ASKED_MAX = 16
 /** NARs that are remembered because members were too slow with them. */
 const PREFERRED_MAX = 1_000
-/** Downloads for each user without rights, and for all of them. Each may run `xz`, and the service has 256 tasks. Prefetches count as one user. */
-const DOWNLOADS_MAX = { each: 16, all: 64 }
-/** The same for large NARs whose decoders take up to 128 MiB. That of gzip takes little. */
-const LARGE_MAX = { each: 3, all: 10 }
+/**
+ * Downloads for all users without rights and for prefetches. Each may run `xz`, and the service has 256 tasks. The
+ * decoder of a large NAR takes up to 128 MiB, unless it is gzip.
+ */
+const DOWNLOADS_MAX = { small: 16, large: 3 }
 const LARGE_BYTES_MIN = 8 * 1024 * 1024
 /** How far a NAR may expand if nobody has signed its size. Source code shrinks to about a tenth. */
 const UNSIGNED_EXPANSION = { ratio: 128, bytes: 8 * 1024 * 1024 }
@@ -88,7 +89,7 @@ type Job = {
   withLogins: boolean
   slot?: Slot | undefined
 }
-type Slot = { account: number; kind: 'small' | 'large'; free: () => void }
+type Slot = { kind: 'small' | 'large'; free: () => void }
 type Query = { hashPart: string; withLogins: boolean; signal: AbortSignal }
 export type UpstreamAnswer = { info?: PathInfo; isPrivate?: boolean; isUnsigned?: boolean; refusals: readonly string[] }
 
@@ -113,8 +114,8 @@ export class Upstreams implements AsyncDisposable {
   readonly #arrivingPrivately = new Set<Digest>()
   readonly #unattended = new UnattendedDownloads()
   readonly #slots = {
-    small: new SlotsByPeer(DOWNLOADS_MAX.each, DOWNLOADS_MAX.all),
-    large: new SlotsByPeer(LARGE_MAX.each, LARGE_MAX.all),
+    small: new Slots(DOWNLOADS_MAX.small),
+    large: new Slots(DOWNLOADS_MAX.large),
   }
   #fetchedBytes = 0
 
@@ -245,7 +246,7 @@ export class Upstreams implements AsyncDisposable {
       signal.throwIfAborted()
       let job = this.#running(digest)
       if (job === undefined) {
-        // There is no job yet while it waits, so nobody else waits behind this user.
+        // There is no job yet while it waits, so no caller with rights waits behind this one.
         const slot = await this.#takeSlot(hashPart, signal)
         const free = () => slot?.free()
         if (!isMissing() || this.#running(digest)) {
@@ -308,16 +309,15 @@ export class Upstreams implements AsyncDisposable {
     return job?.stop.signal.aborted ? undefined : job
   }
 
-  /** A caller with rights needs none. A download that the user has left gives way to the next. */
+  /** A caller with rights needs none. A download that its client has left gives way to the next. */
   async #takeSlot(hashPart: string, signal: AbortSignal): Promise<Slot | undefined> {
-    const account = accountWithoutRights(signal)
-    if (account === undefined) return undefined
+    if (!isWithoutRights(signal)) return undefined
     const { narSize = LARGE_BYTES_MIN, compression } = this.#found.get(hashPart)?.narinfo ?? {}
     const kind = narSize < LARGE_BYTES_MIN || compression === 'none' || compression === 'gzip' ? 'small' : 'large'
-    const own = [...this.#jobs.values()].filter(({ slot }) => slot?.account === account && slot.kind === kind)
-    const left = own.find(({ waiting, stop }) => waiting === 0 && !stop.signal.aborted)
-    if (left && own.length >= (kind === 'small' ? DOWNLOADS_MAX : LARGE_MAX).each) this.#unattended.cancel(left.stop)
-    return { account, kind, free: await this.#slots[kind].take(String(account), signal) }
+    const alike = [...this.#jobs.values()].filter(({ slot }) => slot?.kind === kind)
+    const left = alike.find(({ waiting, stop }) => waiting === 0 && !stop.signal.aborted)
+    if (left && alike.length >= DOWNLOADS_MAX[kind]) this.#unattended.cancel(left.stop)
+    return { kind, free: await this.#slots[kind].take(signal) }
   }
 
   async #attend(digest: Digest, job: Job, signal: AbortSignal): Promise<void> {

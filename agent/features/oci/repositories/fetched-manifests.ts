@@ -13,12 +13,12 @@ import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../../../
 import { OPEN_NETWORK_ID } from '../../../engine/content/publication-key.ts'
 import { MANIFEST_BYTES_MAX, type Manifest, readManifest } from '../manifests.ts'
 import { algorithmOf, digestHex, type OciDigest } from '../names.ts'
-import { UserShares } from '../serve/user-shares.ts'
 import { factsOf, type ImageFacts, type ReadPart } from '../tags/image-facts.ts'
 import type { ImageTerms } from '../trust/privacy.ts'
 import type { LocalRepositories } from './local-repositories.ts'
 import type { Part, Parts } from './parts.ts'
 import type { HeldManifest, RepositoryName } from './repositories.ts'
+import { StrangerBudget } from './stranger-budget.ts'
 
 /** Skip a member that is silent for this long: the client is waiting for just a few kilobytes. */
 const HASTE_MS = 1_000
@@ -54,7 +54,7 @@ type NotedManifest = Pick<WantedManifest, 'digest' | 'aliases' | 'isMirrored'>
 
 export class FetchedManifests {
   readonly #init: FetchedManifestsInit
-  readonly #shares = new UserShares()
+  readonly #budget = new StrangerBudget()
 
   constructor(init: FetchedManifestsInit) {
     this.#init = init
@@ -69,10 +69,10 @@ export class FetchedManifests {
     return held
   }
 
-  /** Parses a stored manifest within the caller's share. `pick` should keep little of it, since any number of requests may wait afterwards. */
+  /** Parses a stored manifest. `pick` should keep little of it, since any number of requests may wait afterwards. */
   read<T>(name: RepositoryName, held: HeldManifest, pick: (manifest: Manifest) => T, signal: AbortSignal): Promise<T> {
     const load = async () => await wholeOf(await held.open(signal), held.sizeBytes, signal)
-    return this.#shares.run(name, signal, load, (bytes) => pick(readManifest(bytes, held.mediaType)))
+    return this.#budget.run(name, signal, load, (bytes) => pick(readManifest(bytes, held.mediaType)))
   }
 
   /** Fetches a manifest from a network's peers. @throws {AgentError} as BlobFetcher.fetch */
@@ -126,7 +126,7 @@ export class FetchedManifests {
       return await wholeOf(await part.open(signal), part.sizeBytes, signal)
     }
     const load = async () => await wholeOf(await open(signal), sizeBytes, signal)
-    return await this.#shares.run(name, signal, load, (bytes, charge) =>
+    return await this.#budget.run(name, signal, load, (bytes, charge) =>
       factsOf(bytes, mediaType, async (...asked) => {
         const part = await readPart(...asked)
         charge((part?.byteLength ?? 0) / PARSED_BYTES_PER_MS)
@@ -162,7 +162,7 @@ export class FetchedManifests {
       await source.close?.()
       throw new AgentError('corrupt', `${digest} is too large for a manifest: it has ${source.sizeBytes} bytes`)
     }
-    const found = await this.#shares.run(name, signal, load, async (bytes) => {
+    const found = await this.#budget.run(name, signal, load, async (bytes) => {
       checkDigest(bytes, digest)
       const read = readManifest(bytes, mediaType === '' ? undefined : mediaType)
       if (this.#note(name, wanted, read) && !wanted.isUnlisted)

@@ -63,7 +63,7 @@ export class ImageSearch {
     find: () => T | undefined,
     signal: AbortSignal,
   ): Promise<T | undefined> {
-    const free = name.isForAnyone ? await this.#turns.take(`${name.account} ${name.space}`, signal) : undefined
+    const free = name.isForAnyone ? await this.#turns.take(name.space, signal) : undefined
     await this.#fetch(name, images, find, withTimeout(SEARCH_MS_MAX, signal)).finally(free)
     signal.throwIfAborted()
     return find()

@@ -19,8 +19,6 @@ export type RepositoryName = {
   readonly isForAnyone?: true
   /** It is `isForAnyone` because of that user, and not because an app may have only public content. */
   readonly isUnprivileged?: true
-  /** Which such user is charged for the work: see http/accounts.ts. */
-  readonly account?: number
   /** The content goes to a member's app, so a copy that is on disk for something else does not count. */
   readonly isForApp?: true
   /** A mirror asks its registry about a tag, however lately it has. */

@@ -16,7 +16,6 @@ import { markWithoutRights } from '../../../engine/content/store/holds.ts'
 import { containerFault } from '../../../tools/http/caller.ts'
 import { takeRawBodies } from '../../../tools/http/raw-bodies.ts'
 import { hangUpOf, refuseBrowsers } from '../../../tools/http/server.ts'
-import { accountBehind } from '../../../tools/http/user-turns.ts'
 import { answerOf, OciError } from '../errors.ts'
 import type { RepositoryPath } from '../names.ts'
 import {
@@ -37,7 +36,10 @@ import { type Endpoint, type OciRequest, parseEndpoint, sendJson } from './reque
 const METHODS = ['GET', 'HEAD', 'POST', 'PUT', 'PATCH', 'DELETE']
 /** How long to drain a rejected request's body, so that the client sees the response rather than a reset. */
 const LINGER_MS_MAX = 5_000
-/** Manifests and lists at a time for each user without rights, from each registry or network, so that a slow one delays no other. Each is downloaded, parsed and held whole, and may have megabytes. */
+/**
+ * Manifests and lists at a time for users without rights, from each registry or network, so that a slow one delays no
+ * other. Each is downloaded, parsed and held whole, and may have megabytes.
+ */
 const DOCUMENTS_MAX = 8
 const JOINING = '. Until the join from join_file has finished, a mirror of Docker Hub needs docker.io/ before the name'
 /** A host name, with a port. */
@@ -95,12 +97,10 @@ async function answer(
       throw new OciError('UNSUPPORTED', `${request.method} is not supported on this endpoint`)
     if (!isRead && passed === undefined) await requireRights(request, deps)
     const located = passed ?? locate(endpoint.path, query, reply, deps)
-    let name = isRead && passed === undefined ? await readable(located, request, deps) : located
+    const name = isRead && passed === undefined ? await readable(located, request, deps) : located
     if (name.isForAnyone) {
-      const account = await accountBehind(request.raw.socket)
-      name = { ...name, account }
-      markWithoutRights(hangUp, () => reply.raw.destroy(), account)
-      if (endpoint.kind !== 'blob') onAbort(hangUp, await documents.take(`${account} ${name.space}`, hangUp))
+      markWithoutRights(hangUp, () => reply.raw.destroy())
+      if (endpoint.kind !== 'blob') onAbort(hangUp, await documents.take(name.space, hangUp))
     }
     const fault = isRead ? undefined : deps.places.writeFault(name)
     if (fault !== undefined) throw new OciError('DENIED', fault)

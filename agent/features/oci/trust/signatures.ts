@@ -20,7 +20,7 @@ import { OPEN_NETWORK_ID } from '../../../engine/content/publication-key.ts'
 import { algorithmOf, digestHex, type OciDigest, parseDigest, parseTag, type Tag } from '../names.ts'
 import { wholeOf } from '../repositories/fetched-manifests.ts'
 import type { Descriptor, Repositories, RepositoryName } from '../repositories/repositories.ts'
-import { UserShares } from '../serve/user-shares.ts'
+import { StrangerBudget } from '../repositories/stranger-budget.ts'
 
 /** Signatures examined at once, and reported per image. */
 export const SIGNATURES_MAX = 16
@@ -112,7 +112,7 @@ export class Signatures {
   readonly #repositories: Pick<Repositories, 'resolve' | 'blob' | 'referrers'>
   readonly #log: Log
   readonly #verdicts = new Map<string, string | false>()
-  readonly #shares = new UserShares()
+  readonly #budget = new StrangerBudget()
 
   constructor(
     keys: readonly SignatureKey[],
@@ -183,7 +183,7 @@ export class Signatures {
     if (manifest.sizeBytes > MANIFEST_BYTES_MAX) return false
     const load = async () => await wholeOf(await manifest.open(signal), manifest.sizeBytes, signal)
     const layersIn = (bytes: Uint8Array) => jsonIn(bytes, manifestShape, VALUES_MAX)?.layers.slice(0, LAYERS_MAX) ?? []
-    for (const { mediaType, digest: named, size, annotations } of await this.#shares.run(
+    for (const { mediaType, digest: named, size, annotations } of await this.#budget.run(
       name,
       signal,
       load,
@@ -203,7 +203,7 @@ export class Signatures {
           : simpleClaim(bytes, annotations?.[SIGNATURE_ANNOTATION], image)
         return claim && this.#keys.find(({ key }) => isSignedBy(claim, key))
       }
-      const signer = await this.#shares.run(name, signal, () => payload, signerOf)
+      const signer = await this.#budget.run(name, signal, () => payload, signerOf)
       if (signer !== undefined) return signer.name
     }
     return false

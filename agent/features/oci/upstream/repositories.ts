@@ -393,7 +393,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
 
   async #tagged(target: Target, tag: Tag, signal: AbortSignal): Promise<HeldManifest | undefined> {
     const { registry, path, name } = target
-    const key = `${name.space}/${path}:${tag}${name.isForAnyone ? ` for ${name.account}` : ''}`
+    const key = `${name.space}/${path}:${tag}${name.isForAnyone ? ' for anyone' : ''}`
     const known = this.#answers(target, tag)
     for (const one of known.filter((answer) => !name.isFresh && this.#isFresh(answer))) {
       const held = await this.#held(target, one, signal)

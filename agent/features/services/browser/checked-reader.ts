@@ -1,7 +1,8 @@
 /**
- * Applies web-pages.ts to a connection. A request's head or a TLS hello is held back until it is complete, since some servers act on part of one. Other protocols
- * pass at once, including those in which the server speaks first. Input is parsed in its user's turn. A response waits for its request, or a service could answer for a name that is
- * about to be refused, and get that name's cookies.
+ * Applies web-pages.ts to a connection. A request's head or a TLS hello is held back until it is complete, since some
+ * servers act on part of one. Other protocols pass at once, including those in which the server speaks first. A
+ * response waits for its request, or a service could answer for a name that is about to be refused, and get that name's
+ * cookies.
  *
  * Known gap: the service is connected before the request is read, so a page can hold connections to it, though it gets
  * no bytes through.
@@ -13,7 +14,6 @@ import { countParserBytes } from '../../../base/parser-bytes.ts'
 import { UnreadBytes } from '../../../base/unread-bytes.ts'
 import { endWith } from '../../../engine/tunnels/splice.ts'
 import { containerFault } from '../../../tools/http/caller.ts'
-import { takeTurn } from '../../../tools/http/user-turns.ts'
 import { serviceName } from '../internal-names.ts'
 import { readClientHello } from './client-hello.ts'
 import { RequestHeads } from './request-heads.ts'
@@ -57,7 +57,7 @@ export function readChecked(socket: Socket, site: Site, port: number) {
     let heldBytes = 0
     /** The first bytes, until they have been checked. */
     let start: UnreadBytes | undefined = new UnreadBytes()
-    let hasTurn = false
+    let isCallerChecked = false
     let callerFault: string | undefined
     // An unfinished head is kept as bytes and as text.
     countParserBytes(tunnel, () => 2 * heldBytes + heads.lineBytes + (start?.allocatedBytes ?? 0))
@@ -78,16 +78,14 @@ export function readChecked(socket: Socket, site: Site, port: number) {
       endWith(socket, `HTTP/1.1 ${status} ${phrase}\r\n${fields.join('')}\r\n${body}`)
       socket.once('close', () => tunnel.destroy())
     }
-    const waitForTurn = async (chunk: Buffer) => {
+    const checkCaller = async (chunk: Buffer) => {
       socket.pause().unshift(chunk)
-      if (start !== undefined) callerFault = await containerFault(socket)
-      await takeTurn(socket)
-      hasTurn = true
+      callerFault = await containerFault(socket)
+      isCallerChecked = true
       socket.resume()
     }
     const look = (chunk: Buffer) => {
-      if (!hasTurn) return void waitForTurn(chunk)
-      hasTurn = false
+      if (!isCallerChecked) return void checkCaller(chunk)
       if (start === undefined) return pass(chunk)
       start.append(chunk)
       const { bytes } = start

@@ -2,9 +2,8 @@
  * The services that discovery publishes: each usable instance, with the loopback address at which this machine reaches it. Unhealthy and draining
  * instances are filtered out here, so no client ever sees them.
  */
-import type { Socket } from 'node:net'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { AgentError } from '../../../base/error.ts'
-import { takeTurn } from '../../../tools/http/user-turns.ts'
 import { serviceName } from '../internal-names.ts'
 import type { Listed } from '../names/name-listeners.ts'
 import { type Instance, isUsable, preferAllowed, type Resolved, type ServiceNames } from '../services.ts'
@@ -34,20 +33,18 @@ type Init = {
   onListed: (leftOut: Resolved[]) => void
 }
 
-type Client = { socket: Socket; isWaiting: () => boolean }
-
 export class Directory {
   readonly #init: Init
-  readonly #client: Client | undefined
+  readonly #isWanted: () => boolean
 
-  constructor(init: Init, client?: Client) {
+  constructor(init: Init, isWanted = () => true) {
     this.#init = init
-    this.#client = client
+    this.#isWanted = isWanted
   }
 
-  /** The same directory, working in the turns of the user behind a connection: one request can cover thousands of names and instances. */
-  for(socket: Socket, isWaiting = () => !socket.destroyed): Directory {
-    return new Directory(this.#init, { socket, isWaiting })
+  /** The same directory for one client. Its work stops once `isWanted` is false, so that abandoned requests end. */
+  for(isWanted: () => boolean): Directory {
+    return new Directory(this.#init, isWanted)
   }
 
   /** Sorted by name, and short enough for one request to name them all. */
@@ -92,11 +89,10 @@ export class Directory {
     return this.#init.services.onChange(listener)
   }
 
-  /** False once the client has gone, or it could pile up work by asking and hanging up. */
+  /** Lets other work run, since one request can cover thousands of names and instances. */
   async #isWantedNextTurn(): Promise<boolean> {
-    const client = this.#client
-    if (client?.isWaiting()) await takeTurn(client.socket)
-    return client?.isWaiting() ?? true
+    await nextTurn()
+    return this.#isWanted()
   }
 }
 

@@ -3,7 +3,7 @@
  * https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md
  */
 
-import { constants, type IncomingHttpHeaders, type ServerHttp2Stream } from 'node:http2'
+import type { IncomingHttpHeaders, ServerHttp2Stream } from 'node:http2'
 import { UnreadBytes } from '../../../base/unread-bytes.ts'
 
 /** Envoy's first request lists its extensions, which takes about 100 KB. */
@@ -50,11 +50,10 @@ export function end(stream: ServerHttp2Stream, status: Status, message = ''): vo
   stream.end()
 }
 
-/** Ends a stream at once, without messages. */
+/** Ends a stream without messages. Node then closes it. A reset from here could overtake the status. */
 export function refuse(stream: ServerHttp2Stream, status: Status, message: string): void {
   const trailers = { 'grpc-status': String(status), 'grpc-message': encodeURIComponent(message) }
   stream.respond({ ':status': 200, 'content-type': CONTENT_TYPE, ...trailers }, { endStream: true })
-  stream.close(constants.NGHTTP2_NO_ERROR)
 }
 
 export function frame(message: Uint8Array): Uint8Array {

@@ -3,12 +3,12 @@
  *
  * Valid requests get 200 with the current state, or 304 if an xDS client is up to date. Envoy treats any other status as a connection failure.
  */
+
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
-import { onAbort } from '../../../base/abort.ts'
 import { reasonOf } from '../../../base/error.ts'
 import { parseJson } from '../../../base/parse-json.ts'
+import { Slots } from '../../../base/slots.ts'
 import { hangUpOf } from '../../../tools/http/server.ts'
-import { queueLongTask, takeTurn } from '../../../tools/http/user-turns.ts'
 import { NAME_LENGTH_MAX } from '../internal-names.ts'
 import type { Directory, Endpoint, Service } from './directory.ts'
 import { NAMES_MAX } from './listing.ts'
@@ -20,30 +20,39 @@ import { RESOURCE_KINDS, type ResourceKind, TYPE_URLS } from './xds-schema.ts'
 const REQUEST_BYTES_MAX = 1024 * 1024
 /** Values in a JSON body. The largest real ones, from Envoy, have a few thousand. */
 const JSON_VALUES_MAX = 20_000
+/** Parsed requests at a time, since each can take several megabytes of the heap. */
+const PARSED_MAX = 1
 /** Prometheus uses labels with this prefix only for relabelling. */
 const META = '__meta_undernet'
 
 type Unparsed = { Body: Buffer | undefined }
 
 export function registerDiscoveryRoutes(app: FastifyInstance, shared: Directory): void {
+  const parsed = new Slots(PARSED_MAX)
   void app.register(async (scope) => {
     scope.addContentTypeParser('application/json', { parseAs: 'buffer' }, (_request, body, done) => done(null, body))
     for (const kind of RESOURCE_KINDS)
       scope.post<Unparsed>(`/v3/discovery::${kind}`, { bodyLimit: REQUEST_BYTES_MAX }, async (request, reply) => {
-        await answerInTurn(kind, request, reply, shared.for(request.socket))
+        await answer(
+          kind,
+          request,
+          reply,
+          shared.for(() => !request.socket.destroyed),
+          parsed,
+        )
         return reply
       })
   })
   app.get<{ Params: { service: string } }>(
     '/v1/registration/:service',
     async ({ params: { service }, socket }, reply) => {
-      const directory = shared.for(socket)
+      const directory = shared.for(() => !socket.destroyed)
       const found = isName(service) ? await directory.find(service) : undefined
       return reply.send({ hosts: found === undefined ? [] : hostsOf(await directory.endpointsOf(found)) })
     },
   )
   app.get<{ Querystring: { service?: unknown } }>('/v1/http_sd', async ({ query: { service }, socket }, reply) => {
-    const directory = shared.for(socket)
+    const directory = shared.for(() => !socket.destroyed)
     const named = isName(service) ? await directory.find(service) : undefined
     const wanted = service === undefined ? directory.list() : named === undefined ? [] : [named]
     const targets: Json[] = []
@@ -52,20 +61,18 @@ export function registerDiscoveryRoutes(app: FastifyInstance, shared: Directory)
   })
 }
 
-/** A parsed body can take several megabytes of the heap, so a user gets one at a time. A client that is slow to send or to read holds up no other. */
-async function answerInTurn(
+/** A client that is slow to send or to read holds none of the `parsed` slots. */
+async function answer(
   kind: ResourceKind,
   request: FastifyRequest<Unparsed>,
   reply: FastifyReply,
   directory: Directory,
+  parsed: Slots,
 ): Promise<void> {
-  const ended = new AbortController()
-  const leave = () => ended.abort()
-  const waiting = onAbort(hangUpOf(reply), leave)
+  const hangUp = hangUpOf(reply)
   try {
-    await queueLongTask('discovery', request.socket, ended.signal)
-    waiting[Symbol.dispose]()
-    await takeTurn(request.socket)
+    using slot = new DisposableStack()
+    slot.defer(await parsed.take(hangUp))
     const wanted = parseRequest(request.body ?? Buffer.alloc(0), kind)
     // The request lives until the client has read the response.
     request.body = undefined
@@ -74,10 +81,8 @@ async function answerInTurn(
     if (wanted.version === version) void reply.code(304).send()
     else void reply.send({ version_info: version, type_url: TYPE_URLS[kind], resources })
   } catch (error) {
-    if (!ended.signal.aborted) throw error
+    if (!hangUp.aborted) throw error
     reply.hijack()
-  } finally {
-    leave()
   }
 }
 

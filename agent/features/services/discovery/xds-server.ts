@@ -13,12 +13,10 @@ import {
   type ServerHttp2Stream,
 } from 'node:http2'
 import type { Socket } from 'node:net'
-import { Duplex } from 'node:stream'
 import { mergeIn } from '../../../base/chunks.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { ConnectionLimit } from '../../../tools/http/connection-limit.ts'
-import { takeTurn } from '../../../tools/http/user-turns.ts'
 import type { Directory } from './directory.ts'
 import { begin, end, frame, GrpcFault, isGrpc, isOpen, messages, refuse, STATUS } from './grpc.ts'
 import { decodeMessage, encodeMessage, ProtobufFault } from './protobuf.ts'
@@ -31,8 +29,6 @@ const STREAMS_MAX = 128
 const STREAMS_PER_CONNECTION_MAX = 16
 /** Changes are batched, since a departing node removes all its services at once. Clients should still learn of them within a second. */
 const GATHER_MS = 50
-/** Node parses all that it is given at once, and one byte of a header can take it 30 µs. */
-const SLICE_BYTES = 256
 const QUOTED_PATH_LENGTH_MAX = 200
 /** Detects clients that died silently. */
 const PING_EVERY_MS = 30_000
@@ -45,7 +41,7 @@ const PATHS: Record<string, ResourceKind | 'all'> = {
   '/envoy.service.route.v3.RouteDiscoveryService/StreamRoutes': 'routes',
 }
 
-type Client = { session: XdsSession; stream: ServerHttp2Stream; socket: Socket; isBehind: boolean; isWaiting: boolean }
+type Client = { session: XdsSession; stream: ServerHttp2Stream; isBehind: boolean }
 
 export class XdsServer implements AsyncDisposable {
   readonly #directory: Directory
@@ -68,7 +64,7 @@ export class XdsServer implements AsyncDisposable {
   accept(socket: Socket): void {
     // The HTTP/1 server accepted it. An HTTP/2 client that has closed its side is gone.
     socket.allowHalfOpen = false
-    const connection = performServerHandshake(inSlices(socket), {
+    const connection = performServerHandshake(socket, {
       settings: { maxConcurrentStreams: STREAMS_PER_CONNECTION_MAX },
       maxSessionMemory: 16,
     })
@@ -127,32 +123,30 @@ export class XdsServer implements AsyncDisposable {
       refuse(stream, STATUS.unimplemented, `unknown method ${path.slice(0, QUOTED_PATH_LENGTH_MAX)}`)
     else {
       this.#streams.add(stream, socket)
-      // Making room may have closed this very stream.
-      if (isOpen(stream)) void this.#serve(stream, socket, kind === 'all' ? undefined : kind)
+      void this.#serve(stream, kind === 'all' ? undefined : kind)
     }
   }
 
-  async #serve(stream: ServerHttp2Stream, socket: Socket, only: ResourceKind | undefined): Promise<void> {
+  async #serve(stream: ServerHttp2Stream, only: ResourceKind | undefined): Promise<void> {
     begin(stream)
     const session = new XdsSession(
-      this.#directory.for(socket, () => isOpen(stream)),
+      this.#directory.for(() => isOpen(stream)),
       (response) => {
         if (isOpen(stream) && stream.writable)
           stream.write(frame(encodeMessage(discoveryResponse, response, ANY_TYPES)))
       },
       this.#log,
     )
-    const client = { session, stream, socket, isBehind: false, isWaiting: false }
+    const client = { session, stream, isBehind: false }
     this.#clients.add(client)
     const closed = new AbortController()
     for (const event of ['aborted', 'close']) stream.once(event, () => closed.abort())
     stream.on('drain', () => {
-      if (client.isBehind) void this.#sendUpdates(client)
+      if (client.isBehind) this.#sendUpdates(client)
     })
     try {
       // Keep the stream alive on errors, so that the status can still be sent.
       for await (const bytes of messages(stream.iterator({ destroyOnReturn: false }))) {
-        await takeTurn(socket)
         if (stream.destroyed) return
         await session.request(decodeMessage(discoveryRequest, bytes) as XdsRequest, only)
         // Take no more requests until the client reads the response.
@@ -170,39 +164,12 @@ export class XdsServer implements AsyncDisposable {
 
   #updateAll(): void {
     this.#gathering = undefined
-    for (const client of this.#clients) void this.#sendUpdates(client)
+    for (const client of this.#clients) this.#sendUpdates(client)
   }
 
   /** A slow client gets the latest state once it reads again, not every intermediate one. */
-  async #sendUpdates(client: Client): Promise<void> {
-    if (client.isWaiting) return
-    client.isWaiting = true
-    await takeTurn(client.socket)
-    client.isWaiting = false
-    if (!this.#clients.has(client)) return
+  #sendUpdates(client: Client): void {
     client.isBehind = client.stream.writableNeedDrain
     if (!client.isBehind) void client.session.changed()
   }
-}
-
-/** The connection, with its input cut into slices that each wait for the user's turn. */
-function inSlices(socket: Socket): Duplex {
-  const chunks: AsyncIterator<Buffer, undefined> = socket[Symbol.asyncIterator]()
-  let rest: Buffer | undefined
-  const pushNext = async () => {
-    if (!rest?.byteLength) rest = (await chunks.next()).value
-    await takeTurn(socket)
-    if (rest === undefined || sliced.destroyed) return void sliced.destroy()
-    const slice = rest.subarray(0, SLICE_BYTES)
-    rest = rest.subarray(SLICE_BYTES)
-    sliced.push(slice)
-  }
-  const sliced: Duplex = new Duplex({
-    readableHighWaterMark: SLICE_BYTES,
-    read: () => void pushNext().catch(() => sliced.destroy()),
-    writev: (parts, done) => void socket.write(Buffer.concat(parts.map(({ chunk }) => chunk as Buffer)), done),
-    final: (done) => void socket.end(done),
-  })
-  socket.once('close', () => sliced.destroy())
-  return sliced.once('close', () => socket.destroy())
 }

@@ -14,10 +14,9 @@ import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { countParserBytes } from '../../../base/parser-bytes.ts'
 import { endWith, keepAlive, PARTING_MS_MAX, reset, splice } from '../../../engine/tunnels/splice.ts'
+import { allowHalfClose } from '../../../tools/http/handover.ts'
 import { hasBody } from '../../../tools/http/has-body.ts'
-import { headBytesOf, holdHead } from '../../../tools/http/parsed-heads.ts'
-import { hasWaitingRequests, serializeRequests } from '../../../tools/http/pipelining.ts'
-import { takeTurn } from '../../../tools/http/user-turns.ts'
+import { hasWaitingRequests, headBytesOf, queueRequests } from '../../../tools/http/request-queue.ts'
 import { readChecked } from '../browser/checked-reader.ts'
 import { type Answer, answerOf, mayBeBrowser, pageRefusal } from '../browser/web-pages.ts'
 import { serviceName } from '../internal-names.ts'
@@ -80,21 +79,32 @@ export function httpProxy(deps: HttpProxyDeps, stopping: AbortSignal): Server {
   server.maxHeadersCount = HEADERS_MAX
   server.on('connect', (incoming, socket, head) => void connect(incoming, socket, head, deps, stopping))
   server.on('request', (incoming, answer) => void forward(incoming, answer, kept, deps, stopping))
-  serializeRequests(server, takeTurn)
+  const hasSentHead = watchResponses(server)
+  queueRequests(server)
   // The application decides whether it wants the body.
   server.on('checkContinue', (incoming, answer) => server.emit('request', incoming, answer))
-  // A client may half-close after its request. Node has only this undocumented switch for that, and only probes can tell whether the client is gone.
-  Object.assign(server, { httpAllowHalfOpen: true })
+  // Only probes can tell whether a client that has closed its side is gone.
+  allowHalfClose(server)
   server.on('connection', (socket: Socket) => socket.once('end', () => keepAlive(socket)))
   server.on('upgrade', (incoming, socket, head) => void upgrade(incoming, socket as Socket, head, deps, stopping))
   server.on('clientError', (error: NodeJS.ErrnoException, socket) => {
     const status = CLIENT_ERRORS[error.code ?? ''] ?? '400 Bad Request'
-    // Internal to Node. The refusal would become part of this response's body.
-    if ((socket as { _httpMessage?: ServerResponse | null })._httpMessage?.headersSent) reset(socket)
+    // The refusal would become part of the response's body.
+    if (hasSentHead(socket)) reset(socket)
     else if (socket.writable) endWith(socket, `HTTP/1.1 ${status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n`)
     else socket.destroy()
   })
   return server
+}
+
+/** Returns a function that tells whether a connection is in the middle of a response. */
+function watchResponses(server: Server): (socket: Duplex) => boolean {
+  const running = new WeakMap<Duplex, ServerResponse>()
+  server.on('request', ({ socket }, answer) => {
+    running.set(socket, answer)
+    answer.once('finish', () => running.get(socket) === answer && running.delete(socket))
+  })
+  return (socket) => running.get(socket)?.headersSent === true
 }
 
 /** Parses the `HOST:PORT` of a CONNECT request. Undefined if invalid. */
@@ -121,11 +131,10 @@ async function connect(
 ) {
   socket.on('error', () => undefined)
   if (head.byteLength > 0) socket.unshift(head)
-  holdHead(incoming.socket, incoming)
   try {
     const place = authorityOf(incoming.url ?? '')
     if (place === undefined) throw new AgentError('usage', 'CONNECT takes HOST:PORT')
-    const tunnel = await dial(place, incoming.socket, deps, goneOf(socket, stopping))
+    const tunnel = await dial(place, deps, goneOf(socket, stopping))
     socket.write('HTTP/1.1 200 Connection established\r\n\r\n')
     const client = socket as Socket
     await splice(client, tunnel, readChecked(client, siteOf(tunnel.instance, deps.destinations, deps.log), place.port))
@@ -148,7 +157,7 @@ async function forward(
     // If a browser saw a response end earlier than we do, it would take the rest for the next service's answer, and run its scripts there.
     if (mayBeBrowser({ method: '', url: '', headers: incoming.headers })) answer.shouldKeepAlive = false
     const reused = kept.take(socket, hostOf(place), (tunnel) => isStillUsable(tunnel, deps.destinations))
-    const tunnel = reused ?? (await dial(place, socket, deps, gone))
+    const tunnel = reused ?? (await dial(place, deps, gone))
     const abandoning = onAbort(gone, () => tunnel.destroy())
     const connection = answer.shouldKeepAlive ? 'keep-alive' : 'close'
     const te = /\btrailers\b/i.test(String(incoming.headers.te)) && { te: 'trailers' }
@@ -172,7 +181,6 @@ async function forward(
     // An application may answer before the upload ends. The client sends the rest anyway, before it reads the response or sends its next request.
     answer.once('finish', () => incoming.unpipe().resume())
     const reply = await replyTo(forwarded)
-    if (!answer.closed) holdHead(socket, reply, answer)
     if (reply.statusCode === SWITCHING_PROTOCOLS) throw new BadReply('it switched protocols without being asked')
     relay(reply, answer, socket)
   } catch (error) {
@@ -231,14 +239,12 @@ async function upgrade(
 ) {
   socket.on('error', () => undefined)
   if (head.byteLength > 0) socket.unshift(head)
-  holdHead(socket, incoming)
   const gone = goneOf(socket, stopping)
   try {
     const place = await placeOf(incoming, deps, gone)
-    const tunnel = await dial(place, socket, deps, gone)
+    const tunnel = await dial(place, deps, gone)
     const abandoning = onAbort(gone, () => tunnel.destroy())
     const reply = await replyTo(requestOn(tunnel, incoming, place, upgradeOf(incoming)).end())
-    holdHead(socket, reply)
     const { statusCode = 502, statusMessage = '' } = reply
     const isSwitched = statusCode === SWITCHING_PROTOCOLS
     const hop = isSwitched ? upgradeOf(reply) : { connection: 'close' }
@@ -342,15 +348,10 @@ async function placeOf(
   return place
 }
 
-async function dial(
-  place: { host: string; port: number },
-  client: Socket,
-  deps: HttpProxyDeps,
-  gone: AbortSignal,
-): Promise<Tunnel> {
+async function dial(place: { host: string; port: number }, deps: HttpProxyDeps, gone: AbortSignal): Promise<Tunnel> {
   await awaitOffer(place.host, deps.destinations, gone)
   const target = destinationOf(place, 'stream', deps.destinations)
-  return await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone), client)
+  return await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone))
 }
 
 /** Fires when the client disconnects, its response is complete, or the agent stops. */

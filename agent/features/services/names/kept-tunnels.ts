@@ -17,8 +17,6 @@ export class KeptTunnels {
 
   /** Takes over a tunnel whose request and response are complete. */
   keep(client: Socket, host: string, tunnel: Tunnel): void {
-    // Internal to Node, and cleared only by its own pools. It would keep the whole last exchange in memory.
-    Object.assign(tunnel, { _httpMessage: null })
     const release = () => {
       clearTimeout(timer)
       for (const event of EVENTS) tunnel.off(event, drop)

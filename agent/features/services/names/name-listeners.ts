@@ -23,7 +23,7 @@
 import { randomInt } from 'node:crypto'
 import { createSocket, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
-import { createServer, type Socket } from 'node:net'
+import type { Socket } from 'node:net'
 import { OFFERS_PER_NODE_MAX } from '../../../../protocols/service/service.ts'
 import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
@@ -31,11 +31,10 @@ import type { Log } from '../../../base/log.ts'
 import { TimeSlice } from '../../../base/slices.ts'
 import { sendTo } from '../../../base/udp.ts'
 import { endWith, reset, splice } from '../../../engine/tunnels/splice.ts'
-import { listenExclusively } from '../../../linux/sockets/exclusive-ports.ts'
 import { hasListener } from '../../../linux/sockets/socket-owner.ts'
 import type { LowPort } from '../../../system/helpers/low-ports.ts'
-import { containerFault } from '../../../tools/http/caller.ts'
 import { ConnectionLimit } from '../../../tools/http/connection-limit.ts'
+import { listen } from '../../../tools/http/listener.ts'
 import { readChecked } from '../browser/checked-reader.ts'
 import { isInternal, normalName, serviceName } from '../internal-names.ts'
 import type { Resolved, ServiceNames } from '../services.ts'
@@ -516,52 +515,44 @@ export class NameListeners implements AsyncDisposable {
   }
 
   async #listenTcp(entry: Entry, port: number): Promise<Listener> {
-    const server = createServer({ allowHalfOpen: true, pauseOnConnect: true, noDelay: true }, (socket) => {
-      socket.on('error', () => undefined)
-      if (this.#refuses(entry, `tcp ${port}`)) reset(socket)
-      else void this.#accept(entry, socket)
-    })
-    const { address } = entry
-    await this.#bind({ address, port }, async (given) => {
-      const fd = given ?? (await listenExclusively({ host: address, port }))
-      await once(server.listen({ host: address, port, fd, exclusive: true }), 'listening')
-    })
-    // For example, running out of file descriptors. The listener stays open.
-    server.on('error', (error) =>
-      this.#init.log.warn({ name: entry.name, reason: error.message }, 'names.accept_failed'),
+    const { log } = this.#init
+    const { address: host, name } = entry
+    const listener = await this.#bind({ address: host, port }, (fd) =>
+      listen({
+        address: { host, port, ...(fd !== undefined && { fds: { tcp: fd } }) },
+        ownership: 'exclusive',
+        callers: 'users-or-gone',
+        connections: this.#connections,
+        serve: (socket) => (this.#refuses(entry, `tcp ${port}`) ? reset(socket) : this.#carry(entry, socket, port)),
+        refuse: (socket, error) => this.#refuse(entry, socket, error),
+        onError: (error) => log.warn({ name, reason: error.message }, 'names.accept_failed'),
+        log,
+      }),
     )
-    const close = () => new Promise<void>((resolve) => server.close(() => resolve()))
     // Existing connections stay open.
-    return { port, isUdp: false, [Symbol.asyncDispose]: async () => void close() }
+    return { port, isUdp: false, [Symbol.asyncDispose]: async () => void listener.close() }
   }
 
-  async #accept(entry: Entry, socket: Socket): Promise<void> {
+  async #carry(entry: Entry, socket: Socket, port: number): Promise<void> {
     const { log, dialer } = this.#init
-    this.#connections.add(socket, socket)
     this.#connections.use(socket, socket)
     entry.open += 1
     this.#use(entry)
-    const port = socket.localPort ?? 0
     const gone = new AbortController()
     socket.once('close', () => {
       entry.open -= 1
       gone.abort()
     })
-    try {
-      const fault = await containerFault(socket, { mayHangUp: true })
-      if (fault !== undefined) throw new AgentError('not-allowed', fault)
-      const tunnel = await dialer.open(
-        entry.target,
-        withTimeout(DIAL_MS_MAX, gone.signal, this.#stopping.signal),
-        socket,
-      )
-      await splice(socket, tunnel, readChecked(socket, siteOf(entry.target, this.#init, log), port))
-    } catch (error) {
-      if (!gone.signal.aborted) log.info({ name: entry.name, reason: reasonOf(error) }, 'names.refused')
-      const resolved = this.#resolve(entry.name)
-      if (socket.localPort === HTTP_PORT && resolved && isWeb(resolved)) sendErrorPage(socket, error)
-      else reset(socket)
-    }
+    const tunnel = await dialer.open(entry.target, withTimeout(DIAL_MS_MAX, gone.signal, this.#stopping.signal))
+    await splice(socket, tunnel, readChecked(socket, siteOf(entry.target, this.#init, log), port))
+  }
+
+  #refuse({ name }: Entry, socket: Socket, error: unknown): void {
+    if (socket.destroyed) return
+    this.#init.log.info({ name, reason: reasonOf(error) }, 'names.refused')
+    const resolved = this.#resolve(name)
+    if (socket.localPort === HTTP_PORT && resolved && isWeb(resolved)) sendErrorPage(socket, error)
+    else reset(socket)
   }
 
   async #listenUdp(entry: Entry, port: number): Promise<Listener> {

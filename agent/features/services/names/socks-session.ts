@@ -13,7 +13,6 @@ import type { Log } from '../../../base/log.ts'
 import { sendTo } from '../../../base/udp.ts'
 import { endWith, splice } from '../../../engine/tunnels/splice.ts'
 import { ownerOfClient, sendersAt } from '../../../linux/sockets/socket-owner.ts'
-import { accountBehind, isFlooding } from '../../../tools/http/user-turns.ts'
 import { readChecked } from '../browser/checked-reader.ts'
 import { stunFault } from '../browser/web-pages.ts'
 import { DatagramFlows, expectClient, noteListener } from '../tunnels/datagram-flows.ts'
@@ -69,7 +68,7 @@ export async function serveSocks(socket: Socket, deps: SocksDeps, gone: AbortSig
     if (request.command === 'udp-associate') return await associate(socket, request, deps, gone)
     await awaitOffer(request.host, deps.destinations, gone)
     const target = destinationOf(request, 'stream', deps.destinations)
-    const tunnel = await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone), socket)
+    const tunnel = await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone))
     socket.write(writeReply(SUCCEEDED))
     await splice(socket, tunnel, readChecked(socket, siteOf(target, deps.destinations, deps.log), request.port))
   } catch (error) {
@@ -126,7 +125,6 @@ function read<T>(
 async function associate(socket: Socket, requested: SocksAddress, deps: SocksDeps, gone: AbortSignal): Promise<void> {
   const local = (socket.localAddress ?? '127.0.0.1').replace(/^::ffff:/, '')
   const client = (socket.remoteAddress ?? '').replace(/^::ffff:/, '')
-  const account = await accountBehind(socket)
   const udp = createSocket(local.includes(':') ? 'udp6' : 'udp4')
   const refused = (error: Error, key: string) => {
     const [, host, port] = /^(.*):(\d+)/s.exec(key) ?? []
@@ -148,13 +146,13 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
       return owner === user || owner === undefined
     }
     udp.on('message', (bytes, from) => {
-      if (from.address !== client || !accepts(from) || isFlooding(account)) return
+      if (from.address !== client || !accepts(from)) return
       const datagram = readDatagram(bytes)
       if (datagram === undefined) return
       const { host, port } = datagram
       const open = (signal: AbortSignal) => {
         expectClient(from)
-        return deps.dialer.openDatagrams(destinationOf({ host, port }, 'datagrams', deps.destinations), signal, socket)
+        return deps.dialer.openDatagrams(destinationOf({ host, port }, 'datagrams', deps.destinations), signal)
       }
       const reply = (data: Uint8Array) => sendTo(udp, writeDatagram({ host, port }, data), from)
       if (sender === undefined) flows.send(`${host}:${port} (one way)`, datagram.data, open, () => undefined)

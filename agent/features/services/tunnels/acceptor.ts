@@ -34,7 +34,6 @@ import { readBeforeFailing, resetAfterDelivery } from '../../../engine/tunnels/l
 import { splice } from '../../../engine/tunnels/splice.ts'
 import { steadySocket } from '../../../engine/tunnels/steady-socket.ts'
 import { TunnelStream } from '../../../engine/tunnels/tunnel-stream.ts'
-import { chargeBuffers } from '../../../linux/sockets/socket-buffers.ts'
 import { type Offer, type Offers, placeOf } from '../offers/offers.ts'
 import { metadataReason, type Place } from '../offers/own-ports.ts'
 import type { Flow, Flows } from './flows.ts'
@@ -189,7 +188,6 @@ export class Acceptor implements AsyncDisposable {
       } else {
         const caller = { name: flow.node, peerId, network: membership.name, address: link.address }
         const { socket, readInto } = steadySocket(placeOf(offer))
-        chargeBuffers(socket, peerId)
         await this.#connected(socket, offer, caller, AbortSignal.any([signal, gone.signal]))
         // A tunnel that opens while the agent stops would get no grace period.
         if (isWithdrawn()) {

@@ -1,5 +1,3 @@
-/** The interface through which forwards, the proxy and name listeners open tunnels to services. Implemented by service-dialer.ts. */
-import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import type { Instance } from '../services.ts'
 
@@ -33,11 +31,10 @@ export type DatagramTunnel = {
 
 export interface TunnelDialer {
   /**
-   * The tunnel counts towards the share of the user at the other end of `client`. If the only instances have just gone away, it waits up to
-   * AWAY_MS_MAX for one to come back.
+   * If the only instances have just gone away, it waits up to AWAY_MS_MAX for one to come back.
    *
    * @throws {AgentError} `not-found` if there is no instance, `not-allowed` with the missing verb, `failed` if no instance responds.
    */
-  open(target: Target, signal: AbortSignal, client?: Socket): Promise<Tunnel>
-  openDatagrams(target: Target, signal: AbortSignal, client?: Socket): Promise<DatagramTunnel>
+  open(target: Target, signal: AbortSignal): Promise<Tunnel>
+  openDatagrams(target: Target, signal: AbortSignal): Promise<DatagramTunnel>
 }

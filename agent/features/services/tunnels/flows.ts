@@ -35,8 +35,6 @@ export type Flow = {
   readonly rule?: string
   /** For an outgoing flow: whether the peer may still serve it. A peer that has lost that right would not reset the flow itself. */
   readonly mayServe?: () => boolean
-  /** For an outgoing flow: the local account that opened it. */
-  readonly account?: number
   readonly stream: {
     readonly sentBytes: number
     readonly receivedBytes: number
@@ -143,10 +141,9 @@ export class Flows implements Disposable {
     this.#freeBuffers()
   }
 
-  /** Resets the fullest tunnels of the users or members that hold the most. */
+  /** Resets the fullest tunnels while all together hold too much. */
   #freeBuffers(): void {
-    const byOpener = Map.groupBy(this.#flows, (flow) => (flow.direction === 'in' ? flow.peerId : flow.account))
-    const evicted = overflowOf(byOpener.values(), (flow) => flow.stream.heldBytes, HELD_BYTES_MAX)
+    const evicted = overflowOf(this.#flows, (flow) => flow.stream.heldBytes, HELD_BYTES_MAX)
     for (const { stream, service, node } of evicted) {
       this.#log.warn({ service, node, heldBytes: stream.heldBytes }, 'tunnel.buffers_full')
       stream.destroy(new Error('the application is not reading its data, and the tunnel buffers are full'))

@@ -5,7 +5,7 @@
 
 import { createSocket, type Socket as DatagramSocket } from 'node:dgram'
 import { once } from 'node:events'
-import { type AddressInfo, createServer, isIPv6, type Server, type Socket } from 'node:net'
+import { isIPv6, type Server, type Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
@@ -16,10 +16,10 @@ import { sendTo } from '../../../base/udp.ts'
 import { waitWhile } from '../../../engine/networks/catching-up.ts'
 import { reset, splice } from '../../../engine/tunnels/splice.ts'
 import { holderOf, type Protocol } from '../../../linux/sockets/bound-sockets.ts'
-import { hasIpv6Loopback, isOnIpv6Too, listenOnIpv6Too } from '../../../linux/sockets/ipv6-loopback.ts'
+import { hasIpv6Loopback, isOnIpv6Too } from '../../../linux/sockets/ipv6-loopback.ts'
 import { showHttp } from '../../../tools/config/values.ts'
-import { containerFault } from '../../../tools/http/caller.ts'
 import { ConnectionLimit } from '../../../tools/http/connection-limit.ts'
+import { type Listener, listen } from '../../../tools/http/listener.ts'
 import { readChecked } from '../browser/checked-reader.ts'
 import { answerOf } from '../browser/web-pages.ts'
 import { type Place, reaches } from '../offers/own-ports.ts'
@@ -80,21 +80,17 @@ export class Forward implements AsyncDisposable {
   readonly #stopping = new AbortController()
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
   readonly #flows: DatagramFlows
-  readonly #borrowed = new Set<Server>()
-  readonly #onConnection = (socket: Socket) => void this.#carry(socket)
-  /** Kept, because a borrowed server closes before the forward does. */
-  #bound: AddressInfo | undefined
-  /** Whether names below `localhost` lead here. */
   #rival: string | undefined
+  /** Whether names below `localhost` lead here. */
   #hasOwnName = false
-  #server: Server | undefined
-  #ipv6: Server | undefined
+  #bound: Place = { host: '', port: 0 }
+  #listener: Listener | undefined
   #datagrams: DatagramSocket | undefined
   #ipv6Datagrams: DatagramSocket | undefined
 
   private constructor(options: ForwardOptions) {
     this.#options = options
-    this.#flows = new DatagramFlows((error) => this.#refused(error))
+    this.#flows = new DatagramFlows((error) => this.#report(error))
   }
 
   /** @throws {AgentError} `taken`, `usage` or `not-allowed` if the port cannot be bound */
@@ -107,8 +103,8 @@ export class Forward implements AsyncDisposable {
       throw listenError(error, proto === 'udp' ? 'udp' : 'tcp', options)
     }
     const { address } = forward
-    const ipv6 = forward.#ipv6 ?? forward.#ipv6Datagrams
-    Forward.#listening.set(forward, ipv6 === undefined ? [address] : [address, { ...address, host: '::1' }])
+    const hasIpv6 = forward.#listener?.hasIpv6 ?? forward.#ipv6Datagrams !== undefined
+    Forward.#listening.set(forward, hasIpv6 ? [address, { ...address, host: '::1' }] : [address])
     const { rival } = forward
     forward.#hasOwnName = rival === undefined && isOnIpv6Too(address.host)
     if (!options.isIsolated || rival === undefined) return forward
@@ -124,14 +120,12 @@ export class Forward implements AsyncDisposable {
   }
 
   get address(): { host: string; port: number; proto: 'tcp' | 'udp' } {
-    this.#bound ??= (this.#server ?? this.#datagrams)?.address() as AddressInfo
-    const address = this.#bound
-    return { host: address.address, port: address.port, proto: this.#datagrams === undefined ? 'tcp' : 'udp' }
+    return { ...this.#bound, proto: this.#datagrams === undefined ? 'tcp' : 'udp' }
   }
 
   /** Whether systemd holds its address. */
   get isHeld(): boolean {
-    return this.#server !== undefined && this.#borrowed.has(this.#server)
+    return this.#listener?.isBorrowed ?? false
   }
 
   /** Who can get the connections to `localhost` in its place: `a program of user alice`. */
@@ -150,38 +144,33 @@ export class Forward implements AsyncDisposable {
     this.#stopping.abort(new AgentError('cancelled', 'the forward was closed'))
     this.#flows[Symbol.dispose]()
     for (const socket of this.#connections) socket.destroy()
-    for (const server of this.#borrowed) server.off('connection', this.#onConnection)
-    const own = [this.#server, this.#ipv6].filter((server) => server && !this.#borrowed.has(server))
-    const closed = [...own, this.#datagrams, this.#ipv6Datagrams].map(
-      (one) => new Promise<void>((resolve) => (one === undefined ? resolve() : one.close(() => resolve()))),
-    )
+    const closed = [this.#datagrams, this.#ipv6Datagrams].map((socket) => socket?.[Symbol.asyncDispose]())
     Forward.#listening.delete(this)
-    await Promise.all(closed)
+    await Promise.all([this.#listener?.close(), ...closed])
   }
 
   async #listen(): Promise<void> {
-    const { host, log } = this.#options
-    this.#server = this.#borrow(host) ?? (await this.#bind())
-    const held = isOnIpv6Too(this.address.host) ? this.#borrow('::1') : undefined
-    this.#ipv6 = held ?? (await listenOnIpv6Too(this.#server, { pauseOnConnect: true }, log))
-  }
-
-  #borrow(host: string): Server | undefined {
-    const server = this.#options.borrow?.({ host, port: this.#options.port })
-    if (server !== undefined) this.#borrowed.add(server.on('connection', this.#onConnection))
-    return server
-  }
-
-  async #bind(): Promise<Server> {
-    const { host, port } = this.#options
-    const server = createServer({ allowHalfOpen: true, pauseOnConnect: true, noDelay: true }, this.#onConnection)
-    await once(server.listen({ host: pinnedHost(host), port }), 'listening')
-    return server.on('error', (error) => this.#refused(error))
+    const { host, port, borrow, log } = this.#options
+    this.#listener = await listen({
+      address: { host: pinnedHost(host), port },
+      ownership: 'plain',
+      isOnIpv6Too: true,
+      borrow,
+      callers: 'users-or-gone',
+      connections: this.#connections,
+      serve: (socket) => this.#carry(socket),
+      refuse: (socket, error) => this.#refuse(socket, error),
+      onError: (error) => this.#report(error),
+      log,
+    })
+    this.#bound = this.#listener.address
   }
 
   async #listenDatagrams(): Promise<void> {
     const { host, port } = this.#options
     this.#datagrams = await this.#bindDatagrams(host, port)
+    const bound = this.#datagrams.address()
+    this.#bound = { host: bound.address, port: bound.port }
     // Without IPv6 nobody can have that port, and `rival` reports any other failure.
     if (isOnIpv6Too(this.address.host))
       this.#ipv6Datagrams = await this.#bindDatagrams('::1', this.address.port).catch(() => undefined)
@@ -203,41 +192,37 @@ export class Forward implements AsyncDisposable {
       throw error
     }
     noteListener(socket)
-    return socket.on('error', (error) => this.#refused(error))
+    return socket.on('error', (error) => this.#report(error))
   }
 
-  /** Never rejects. */
   async #carry(socket: Socket): Promise<void> {
-    this.#connections.add(socket, socket)
+    const { services, forwarded, webHosts, name, log } = this.#options
     this.#connections.use(socket, socket)
     const gone = new AbortController()
     socket.once('close', () => gone.abort(new AgentError('cancelled', 'the client disconnected')))
-    socket.on('error', () => undefined)
     const signal = withTimeout(OPEN_MS_MAX, this.#stopping.signal, gone.signal)
-    try {
-      const fault = await containerFault(socket, { mayHangUp: true })
-      if (fault !== undefined) throw new AgentError('not-allowed', fault)
-      const { services, forwarded, webHosts, name, log } = this.#options
-      // A page at such an address would pass for one of this forward's own site.
-      if (['0.0.0.0', '::'].includes(this.address.host) && OTHERS_LOOPBACK.test(socket.localAddress ?? ''))
-        throw new AgentError('not-allowed', `${socket.localAddress} is for service names and apps: use 127.0.0.1`)
-      await waitWhile(() => this.#options.isStarting?.() && services.resolve(name) === undefined, signal)
-      const target = this.#target()
-      const tunnel = await this.#options.dialer.open(target, signal, socket)
-      const onRefused = (reason: string) => {
-        log.info({ name, reason }, 'web_request.refused')
-        this.#options.onRefused(new Error(reason))
-      }
-      const forward = { port: this.address.port, isIsolated: this.#isolates(socket, target) }
-      forwarded.note(forward.port, target.network, socket.localAddress ?? '')
-      const site = { target, services, forwarded, allowed: webHosts, forward, onRefused }
-      await splice(socket, tunnel, readChecked(socket, site, forward.port))
-    } catch (error) {
-      if (!gone.signal.aborted) this.#refused(error)
-      const isDashboard = this.#options.name.split('.')[0] === SHARED_SERVICE
-      if (isDashboard && error instanceof AgentError && error.code === 'not-found') answerUnshared(socket)
-      else reset(socket)
+    // A page at such an address would pass for one of this forward's own site.
+    if (['0.0.0.0', '::'].includes(this.address.host) && OTHERS_LOOPBACK.test(socket.localAddress ?? ''))
+      throw new AgentError('not-allowed', `${socket.localAddress} is for service names and apps: use 127.0.0.1`)
+    await waitWhile(() => this.#options.isStarting?.() && services.resolve(name) === undefined, signal)
+    const target = this.#target()
+    const tunnel = await this.#options.dialer.open(target, signal)
+    const onRefused = (reason: string) => {
+      log.info({ name, reason }, 'web_request.refused')
+      this.#options.onRefused(new Error(reason))
     }
+    const forward = { port: this.address.port, isIsolated: this.#isolates(socket, target) }
+    forwarded.note(forward.port, target.network, socket.localAddress ?? '')
+    const site = { target, services, forwarded, allowed: webHosts, forward, onRefused }
+    await splice(socket, tunnel, readChecked(socket, site, forward.port))
+  }
+
+  #refuse(socket: Socket, error: unknown): void {
+    if (socket.destroyed) return
+    this.#report(error)
+    const isDashboard = this.#options.name.split('.')[0] === SHARED_SERVICE
+    if (isDashboard && error instanceof AgentError && error.code === 'not-found') answerUnshared(socket)
+    else reset(socket)
   }
 
   #isolates({ localAddress = '' }: Socket, { network }: Target): boolean {
@@ -259,7 +244,7 @@ export class Forward implements AsyncDisposable {
     return { network, service, ...(node !== undefined && { node }), ...(isSticky && { sticky: self }) }
   }
 
-  #refused(error: unknown): void {
+  #report(error: unknown): void {
     const failure = error instanceof Error ? error : new Error(String(error))
     this.#options.log.debug({ name: this.#options.name, reason: reasonOf(error) }, 'forward.refused')
     this.#options.onRefused(failure)

@@ -6,7 +6,6 @@
  * never wait, since they would arrive stale.
  */
 
-import type { Socket } from 'node:net'
 import { WireError } from '../../../../protocols/error.ts'
 import { setLatest } from '../../../../protocols/latest.ts'
 import {
@@ -34,11 +33,11 @@ import type { DatagramTunnel, Target, Tunnel, TunnelDialer } from './dialer.ts'
 import type { Flow, Flows } from './flows.ts'
 import { localDatagrams, localStream } from './local.ts'
 import { StreamPool } from './stream-pool.ts'
-import { type Share, TunnelShares } from './tunnel-shares.ts'
+import { type Destination, TunnelLimit } from './tunnel-limit.ts'
 
 /** Allows for a round trip and the application's accept. After this, the next instance is tried in parallel. */
 const PATIENCE_MS = 750
-/** Per instance, including the time to dial its node, but not the wait for the user's turn. */
+/** Per instance, including the time to dial its node, but not the wait behind other tunnels that are opening. */
 const OPEN_MS_MAX = 8_000
 /** How long later dials rank an instance last after it failed or was too slow. */
 const FAILED_MS = 5_000
@@ -79,8 +78,7 @@ export type DialerOptions = {
   awayMs?: number
 }
 
-/** Opens a tunnel to one instance. */
-/** `onTurn` is called when the attempt has stopped waiting behind its user's others. */
+/** Opens a tunnel to one instance. `onTurn` is called when the attempt has stopped waiting behind others. */
 type Open<T> = (network: RoutedNetwork, instance: Instance, signal: AbortSignal, onTurn?: () => void) => Promise<T>
 type Opened<T> = { tunnel: T; stream: Flow['stream'] }
 type Accepted = { stream: TunnelStream; hasCredit: boolean }
@@ -89,7 +87,7 @@ type Failure = { instance: Instance; reason: string; isRefused: boolean; isMissi
 
 export class ServiceDialer implements TunnelDialer, Disposable {
   /** Also counts the tunnels to ports of containers. */
-  readonly shares = new TunnelShares()
+  readonly limit = new TunnelLimit()
   readonly #options: DialerOptions
   /** Instances to avoid, with the performance.now() time at which that ends. */
   readonly #failed = new Map<string, number>()
@@ -101,10 +99,10 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     this.#options = options
   }
 
-  async open(target: Target, signal: AbortSignal, client?: Socket): Promise<Tunnel> {
+  async open(target: Target, signal: AbortSignal): Promise<Tunnel> {
     this.#opening++
     try {
-      return await this.#open(target, signal, client)
+      return await this.#open(target, signal)
     } catch (cause) {
       if (!isTimeout(cause)) throw cause
       const message = `no tunnel to ${serviceName(target)} opened in time${this.#backlog()}`
@@ -120,8 +118,8 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     return ` (${this.#opening} connections are being opened at once, which is more than the machines can keep up with)`
   }
 
-  async #open(target: Target, signal: AbortSignal, client: Socket | undefined): Promise<Tunnel> {
-    const open = this.#counted('tcp', client, this.#openStream.bind(this))
+  async #open(target: Target, signal: AbortSignal): Promise<Tunnel> {
+    const open = this.#counted('tcp', this.#openStream.bind(this))
     const untilMs = performance.now() + (this.#options.awayMs ?? AWAY_MS_MAX)
     for (;;) {
       const network = this.#network(target.network)
@@ -135,16 +133,15 @@ export class ServiceDialer implements TunnelDialer, Disposable {
         const awaited = awaitedOf(target, network, failures)
         const leftMs = untilMs - performance.now()
         if (awaited === undefined || leftMs <= 0 || signal.aborted) throw error
-        await this.shares.during(this.#shareOf(awaited, client), signal, async (limited) => {
-          if ((await soonest([news.promise], leftMs, limited)) === 'late') throw error
-          limited.throwIfAborted()
-        })
+        using _counted = this.limit.reserve(this.#destinationOf(awaited))
+        if ((await soonest([news.promise], leftMs, signal)) === 'late') throw error
+        signal.throwIfAborted()
       }
     }
   }
 
-  openDatagrams(target: Target, signal: AbortSignal, client?: Socket): Promise<DatagramTunnel> {
-    return this.#first(target, signal, this.#counted('udp', client, this.#openDatagrams.bind(this)))
+  openDatagrams(target: Target, signal: AbortSignal): Promise<DatagramTunnel> {
+    return this.#first(target, signal, this.#counted('udp', this.#openDatagrams.bind(this)))
   }
 
   [Symbol.dispose](): void {
@@ -215,7 +212,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
         over.abort(new AgentError('cancelled', 'another instance responded first'))
         return opened
       }
-      // Keep concurrent dials from waiting for the slow instance too. One user's backlog says nothing about it.
+      // Keep concurrent dials from waiting for the slow instance too. A local backlog says nothing about it.
       if (opened === 'late' && latest && performance.now() - latest.askedMs > patienceMs / 2)
         this.#avoid(latest.instance)
       if (opened === 'late' || tries.size === 0) start()
@@ -240,13 +237,13 @@ export class ServiceDialer implements TunnelDialer, Disposable {
 
   #noteFailure(instance: Instance, error: unknown): Failure {
     const isRefused = error instanceof AgentError && error.code === 'not-allowed'
-    // One user's exhausted share says nothing about the instance.
-    const isOverShare = error instanceof AgentError && error.code === 'limit'
-    if (!isRefused && !isOverShare) this.#avoid(instance)
+    // This node's own limit says nothing about the instance.
+    const isOverLimit = error instanceof AgentError && error.code === 'limit'
+    if (!isRefused && !isOverLimit) this.#avoid(instance)
     const isMissing =
       instance.peerId === this.#options.self
         ? error instanceof AgentError && error.code === 'not-found'
-        : !isRefused && !isOverShare && !wasDeclined(error)
+        : !isRefused && !isOverLimit && !wasDeclined(error)
     const reason = isTimeout(error) ? `it did not respond in time${this.#backlog()}` : reasonOf(error)
     return { instance, reason, isRefused, isMissing }
   }
@@ -307,34 +304,22 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     return { ...accepted, path: this.#options.pathOf(peerId) }
   }
 
-  /** Every tunnel opens through this: it takes one of the client's shares, and is tracked as a flow. */
-  #counted<T extends { path: string }>(carrier: Carrier, client: Socket | undefined, open: Open<Opened<T>>): Open<T> {
+  /** Every tunnel opens through this: it counts towards the limit, and is tracked as a flow. */
+  #counted<T extends { path: string }>(carrier: Carrier, open: Open<Opened<T>>): Open<T> {
     return async (routed, instance, signal, onTurn) => {
       const { network, service, peerId, node } = instance
-      const share = this.#shareOf(instance, client)
-      const { tunnel, stream, account } = await this.shares.open(share, signal, async (limited, account) => {
+      const { tunnel, stream } = await this.limit.open(this.#destinationOf(instance), signal, () => {
         onTurn?.()
-        return { ...(await open(routed, instance, withTimeout(OPEN_MS_MAX, limited))), account }
+        return open(routed, instance, withTimeout(OPEN_MS_MAX, signal))
       })
       const [{ path }, mayServe] = [tunnel, () => routed.mayOffer(instance) && routed.mayUse(instance)]
-      this.#options.flows.add({
-        direction: 'out',
-        network,
-        service,
-        peerId,
-        node,
-        carrier,
-        path,
-        stream,
-        mayServe,
-        account,
-      })
+      this.#options.flows.add({ direction: 'out', network, service, peerId, node, carrier, path, stream, mayServe })
       return tunnel
     }
   }
 
-  #shareOf({ peerId, service }: Instance, client: Socket | undefined): Share {
-    return { peerId: peerId === this.#options.self ? undefined : peerId, service, client }
+  #destinationOf({ peerId, service }: Instance): Destination {
+    return { peerId: peerId === this.#options.self ? undefined : peerId, service }
   }
 
   #network(name: string): RoutedNetwork {

@@ -1,17 +1,18 @@
 /** The read-only dashboard is reached through tunnels, whose callers all look like the agent's own user. */
-import { once } from 'node:events'
-import { type AddressInfo, connect } from 'node:net'
-import { expect, it, onTestFinished, vi } from 'vitest'
-import { CONNECTIONS_MAX, serverOf } from '../../../../agent/features/dashboard/wall.ts'
+
+import { connect } from 'node:net'
+import { pino } from 'pino'
+import { expect, it, vi } from 'vitest'
+import { CONNECTIONS_MAX, serveWall } from '../../../../agent/features/dashboard/wall.ts'
+
+const log = pino({ level: 'silent' })
 
 it('cuts a stalled request without the key to make room for a viewer', async () => {
   const serve = vi.fn(async () => undefined)
-  const server = serverOf({ serve }, ({ url }) => url === '/key')
-  await once(server.listen(0, '127.0.0.1'), 'listening')
-  onTestFinished(() => server.close().closeAllConnections())
+  using wall = await serveWall({ serve }, ({ url }) => url === '/key', log)
   const closed: string[] = []
   const ask = (path: string) =>
-    connect((server.address() as AddressInfo).port, '127.0.0.1')
+    connect(wall.port, '127.0.0.1')
       .on('error', () => undefined)
       .on('close', () => closed.push(path))
       .resume()
@@ -24,8 +25,6 @@ it('cuts a stalled request without the key to make room for a viewer', async () 
 })
 
 it('ends only the request whose check throws', async () => {
-  const server = serverOf({ serve: () => Promise.reject(new Error('odd request')) }, () => false)
-  await once(server.listen(0, '127.0.0.1'), 'listening')
-  onTestFinished(() => server.close().closeAllConnections())
-  await expect(fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}`)).rejects.toThrow('fetch failed')
+  using wall = await serveWall({ serve: () => Promise.reject(new Error('odd request')) }, () => false, log)
+  await expect(fetch(`http://127.0.0.1:${wall.port}`)).rejects.toThrow('fetch failed')
 })

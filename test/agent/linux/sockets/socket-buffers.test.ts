@@ -3,34 +3,31 @@ import { once } from 'node:events'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 import { expect, it, onTestFinished } from 'vitest'
 import { listSockets, queuedBytes } from '../../../../agent/linux/sockets/kernel-sockets.ts'
-import { chargeBuffers, limitLeftover, SocketBuffers } from '../../../../agent/linux/sockets/socket-buffers.ts'
+import { limitLeftover, SocketBuffers } from '../../../../agent/linux/sockets/socket-buffers.ts'
 
 const MIB = 1024 * 1024
 const RESPONSE = Buffer.alloc(8 * MIB)
 const log = { warn: () => undefined }
 
-/** The server's end of a connection whose client never reads. Both ends are charged to `member`. */
-async function stall(member: string): Promise<Socket> {
+/** The server's end of a connection whose client never reads. */
+async function stall(response = RESPONSE): Promise<Socket> {
   const server = createServer().listen(0, '127.0.0.1')
   await once(server, 'listening')
   const client = connect((server.address() as AddressInfo).port, '127.0.0.1')
   const [served] = (await once(server, 'connection')) as [Socket]
   server.close()
   for (const end of [client, served]) {
-    chargeBuffers(
-      end.on('error', () => undefined),
-      member,
-    )
+    end.on('error', () => undefined)
     onTestFinished(() => void end.destroy())
   }
-  served.write(RESPONSE)
+  served.write(response)
   await once(client, 'readable')
   return served
 }
 
 it('leaves little in the kernel for a client that does not read', async () => {
   using _buffers = new SocketBuffers(log)
-  const { fd } = ((await stall('a')) as unknown as { _handle: { fd: number } })._handle
+  const { fd } = ((await stall()) as unknown as { _handle: { fd: number } })._handle
   await expect.poll(() => queuedBytes(fd)).toBeGreaterThan(0)
   expect(queuedBytes(fd)).toBeLessThan(MIB / 2)
 })
@@ -41,7 +38,7 @@ it.each([
 ])(
   'with %i bytes allowed, closing on a client that does not read leaves %i sockets in the kernel',
   async (bytesMax, left) => {
-    const served = await stall('a')
+    const served = await stall()
     const { localPort, remotePort: toPort = 0 } = served
     limitLeftover(served, bytesMax)
     await once(served.destroy(), 'close')
@@ -49,10 +46,10 @@ it.each([
   },
 )
 
-it('closes the connections of the member with the largest backlog, and no others', async () => {
+it('closes the connections with the largest backlogs, and no others', async () => {
   using _buffers = new SocketBuffers(log, 64 * MIB)
-  const honest = await stall('honest')
-  const flood = await Promise.all(Array.from({ length: 100 }, () => stall('flood')))
+  const small = await stall(Buffer.alloc(1_000))
+  const flood = await Promise.all(Array.from({ length: 100 }, () => stall()))
   await expect.poll(() => flood.filter(({ destroyed }) => destroyed).length).toBeGreaterThan(50)
-  expect(honest.destroyed).toBe(false)
+  expect(small.destroyed).toBe(false)
 })

@@ -1,9 +1,10 @@
 /** Who has to go when a server on loopback has too many connections. */
+
 import { EventEmitter, once } from 'node:events'
 import { createServer, Socket } from 'node:net'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { afterEach, describe, expect, it } from 'vitest'
 import { ConnectionLimit } from '../../../../agent/tools/http/connection-limit.ts'
-import { accountBehind } from '../../../../agent/tools/http/user-turns.ts'
 import { needs } from '../../../support/needs.ts'
 import { connectAs, NOBODY } from '../../../support/users.ts'
 
@@ -45,23 +46,14 @@ describe('too many connections', () => {
     expect(all.map(({ destroyed }) => destroyed)).toEqual([false, false, true, false])
   })
 
-  it('that arrive faster than their users can be told cost no earlier one its place', async () => {
-    const { limit, connect } = await limited()
-    const earlier = await connect()
-    for (let nth = 0; nth < 5 * MAX; nth++) limit.add(new Socket(), new Socket())
-    expect([...limit]).toHaveLength(2 * MAX)
-    expect(earlier.destroyed).toBe(false)
-  })
-
   it('that one user opens as streams cost nobody else a new one', needs('root'), async () => {
     const { connect } = await limited()
     const [roots, nobodys] = [await connect(ROOT), await connect(NOBODY)]
-    await Promise.all([roots, nobodys].map(accountBehind))
     const limit = new ConnectionLimit(MAX)
     const open = async (on: Socket) => {
       const stream = new Socket()
       limit.add(stream, on)
-      await Promise.resolve()
+      await nextTurn()
       return stream
     }
     for (let nth = 0; nth < 2 * MAX; nth++) await open(nobodys)
@@ -78,7 +70,7 @@ describe('too many connections', () => {
     }
     const before = [...limit]
     const late = await connect()
-    await once(late, 'close')
+    await expect.poll(() => late.destroyed).toBe(true)
     expect([...limit]).toEqual(before)
   })
 

@@ -1,13 +1,16 @@
 /** The loopback HTTP server: who is answered, and what happens to a taken port. */
+
 import { subscribe, unsubscribe } from 'node:diagnostics_channel'
 import { once } from 'node:events'
+import { readFile } from 'node:fs/promises'
 import { type OutgoingHttpHeaders, request } from 'node:http'
 import { connect, type Socket } from 'node:net'
+import type { Readable } from 'node:stream'
 import { pino } from 'pino'
 import { afterEach, describe, expect, it, onTestFinished } from 'vitest'
 import { registerNixRoutes } from '../../../../agent/features/nix/serve/routes.ts'
 import { registerOciRoutes } from '../../../../agent/features/oci/serve/routes.ts'
-import { HttpServer } from '../../../../agent/tools/http/server.ts'
+import { HttpServer, hangUpOf } from '../../../../agent/tools/http/server.ts'
 
 const log = pino({ level: 'silent' })
 const place = { host: '127.0.0.1', port: 0 }
@@ -194,13 +197,41 @@ it('answers pipelined requests one at a time, and closes a connection that sends
     socket.write(`${`${head}\r\n`.repeat(count - 1)}${head}Connection: close\r\n\r\n`)
     return (await socket.toArray().catch(() => [])).join('').split('hello').length - 1
   }
-  expect(await answersTo(1_000)).toBe(1_000)
+  expect(await answersTo(30)).toBe(30)
   expect(counts.most).toBe(1)
-  expect(await answersTo(20_000)).toBeLessThan(1_000)
   counts.built = 0
   expect(await answersTo(1_000)).toBe(0)
   expect(counts.built).toBeLessThan(100)
   expect(await answersTo(30)).toBe(30)
+})
+
+it('holds a body that arrives in tiny chunks, and is not being read, in a few large ones', async () => {
+  let body: (Readable & { readableBuffer?: unknown[] }) | undefined
+  const hold = ({ raw }: { raw: Readable }) => {
+    body = raw
+  }
+  server = await HttpServer.start(place, (app) => app.get('/', hold), log)
+  const socket = connect(Number(new URL(server.url).port), place.host)
+  onTestFinished(() => void socket.destroy())
+  socket.write(`GET / HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n${'1\r\nx\r\n'.repeat(10_000)}`)
+  await expect.poll(() => body?.readableLength).toBe(10_000)
+  expect(body?.readableBuffer?.length).toBeLessThan(50)
+})
+
+it('answers a client that closes its side right after the request', async () => {
+  server = await HttpServer.start(place, (app) => app.get('/', () => readFile('/proc/self/stat')), log)
+  const socket = connect(Number(new URL(server.url).port), place.host).end('GET / HTTP/1.0\r\nHost: localhost\r\n\r\n')
+  expect((await socket.toArray()).join('')).toMatch(/^HTTP\/1.1 200/)
+})
+
+it('ends the request of a client that has closed before any response', async () => {
+  const arrived = Promise.withResolvers<AbortSignal>()
+  server = await HttpServer.start(place, (app) => app.get('/', (_, reply) => arrived.resolve(hangUpOf(reply))), log)
+  const socket = connect(Number(new URL(server.url).port), place.host)
+  socket.write('GET / HTTP/1.1\r\nHost: localhost\r\n\r\n')
+  const hangUp = await arrived.promise
+  socket.destroy()
+  await expect.poll(() => hangUp.aborted).toBe(true)
 })
 
 it.each([

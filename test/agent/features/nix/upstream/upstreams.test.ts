@@ -535,13 +535,12 @@ describe('a download whose client hangs up', () => {
   })
 })
 
-it('runs only some downloads of a user without rights, and lets others overtake the rest', async () => {
+it('runs only some downloads of users without rights, and lets those with rights overtake the rest', async () => {
   const gate = Promise.withResolvers<void>()
   const once = vi.fn((_digest, _terms, fetch: () => Promise<void>) => gate.promise.then(fetch))
   const { upstreams } = receiver({ limits: patient, networkOf: () => 'home', shared: { once } })
   const [flooder, other] = [new AbortController().signal, new AbortController().signal]
-  markWithoutRights(flooder, () => undefined, 1)
-  markWithoutRights(other, () => undefined, 2)
+  markWithoutRights(flooder, () => undefined)
   const fetches: Promise<void>[] = []
   for (let nth = 0; nth < 20; nth++) {
     const root = await path(`root-${nth}`, 100)
@@ -569,7 +568,7 @@ it('lets a user’s next download replace one that the user has left', async () 
     const root = await path(`root-${nth}`, 100)
     const { narHash } = await upstream.add(nix.store, root)
     client = new AbortController()
-    markWithoutRights(client.signal, () => undefined, 1)
+    markWithoutRights(client.signal, () => undefined)
     await upstreams.find(hashPartOf(root), client.signal)
     await expect(upstreams.fetch(narHash, hashPartOf(root), client.signal)).rejects.toThrow()
   }

@@ -234,11 +234,11 @@ describe('a manifest with many entries', () => {
     expect(await recorded()).toEqual([true, true])
   })
 
-  it('waits for a share of the CPU if a user without rights pulls it', async () => {
+  it('waits for the budget of CPU time only if it is a stranger’s', async () => {
     const hangUp = new AbortController()
     const wait = vi.spyOn(CpuBudget.prototype, 'waitMs', 'get').mockReturnValue(60_000)
     onTestFinished(() => wait.mockRestore())
-    const waiting = put(anyone(name), 501, hangUp.signal)
+    const waiting = put({ ...name, space: OPEN_NETWORK_ID }, 501, hangUp.signal)
     await vi.waitUntil(() => wait.mock.calls.length > 0, SOON_MS_MAX)
     await put(name, 502)
     hangUp.abort(new Error('gone'))
@@ -258,21 +258,21 @@ it('does not fetch more manifests for a search than its budget allows', async ()
   expect(resolve).toHaveBeenCalledTimes(2)
 })
 
-it('runs one search at a time for each user without rights', async () => {
+it('runs one search at a time in each network for users without rights', async () => {
   const images = [{ body: { digest: digestOf(Buffer.of(1)), sizeBytes: 1 } } as unknown as ImageTag]
   const answer = Promise.withResolvers<undefined>()
   const resolve = vi.fn((_name: RepositoryName) => answer.promise)
   const search = new ImageSearch({ repositories: { resolve }, fetched: { read: vi.fn() } })
-  const searches = [1, 1, 2].map((account) =>
-    search.until({ isForAnyone: true, account } as RepositoryName, images, () => undefined, never),
+  const searches = ['home', 'home', 'club'].map((space) =>
+    search.until({ isForAnyone: true, space } as RepositoryName, images, () => undefined, never),
   )
-  await expect.poll(() => resolve.mock.calls.map(([{ account }]) => account)).toEqual([1, 2])
+  await expect.poll(() => resolve.mock.calls.map(([{ space }]) => space)).toEqual(['home', 'club'])
   answer.resolve(undefined)
   await Promise.all(searches)
 })
 
-it('reads no index for a search while its user’s share of the CPU is used up', async () => {
-  const name = anyone({ space: HOME, path: 'searched' as RepositoryPath, text: 'searched' })
+it('reads no index for a search while the strangers’ budget of CPU time is used up', async () => {
+  const name = { space: OPEN_NETWORK_ID, path: 'searched' as RepositoryPath, text: 'searched' }
   const images = [{ body: { digest: digestOf(Buffer.of(1)), sizeBytes: 1 } } as unknown as ImageTag]
   const open = vi.fn()
   const resolve = vi.fn().mockResolvedValue({ sizeBytes: 1, mediaType: OCI_INDEX, open })

@@ -68,10 +68,15 @@ it('finds a valid signature behind many others, but not for a stranger', async (
   const resolve = vi.spyOn(repositories, 'resolve')
   await signatures.of({ ...named(APP), space: OPEN_NETWORK_ID }, digest as OciDigest, new AbortController().signal)
   expect(resolve.mock.calls.length).toBeLessThan(junk.length)
-  // A user without rights pays for each signature that is read.
+  // A stranger's manifest and payload each count towards the budget.
   using charge = vi.spyOn(CpuBudget.prototype, 'spend')
-  const fresh = new Signatures(keys, repositories, pino({ level: 'silent' }))
-  await fresh.of({ ...named(APP), isForAnyone: true }, digest as OciDigest, new AbortController().signal)
+  const strangers: ConstructorParameters<typeof Signatures>[1] = {
+    referrers: async () => ({ descriptors: descriptors.slice(-1), hasMore: false }),
+    resolve: (_name, ...rest) => repositories.resolve(named(APP), ...rest),
+    blob: (_name, ...rest) => repositories.blob(named(APP), ...rest),
+  }
+  const fresh = new Signatures(keys, strangers, pino({ level: 'silent' }))
+  await fresh.of({ ...named(APP), space: OPEN_NETWORK_ID }, digest as OciDigest, new AbortController().signal)
   expect(charge).toHaveBeenCalledTimes(2)
 })
 

@@ -317,15 +317,6 @@ it.each([
   expect(Buffer.concat(passed).toString()).toBe(isPassed ? text : '')
 })
 
-it('parses the input of many connections in turns, so that other work goes on', async () => {
-  const heads = requestOf('GET', [NAME, 'Origin: http://web.home.internal']).repeat(300)
-  let done = 0
-  const all = Array.from({ length: 100 }, () => sent(heads).then(() => done++))
-  while (done === 0) await nextTurn()
-  expect(done).toBeLessThan(50)
-  await Promise.all(all)
-})
-
 it('holds a head that arrives byte by byte in a few large chunks', async () => {
   const [socket, tunnel] = [new PassThrough(), new PassThrough()]
   const write = vi.spyOn(tunnel, 'write').mockReturnValue(true)

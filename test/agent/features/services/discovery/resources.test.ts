@@ -1,6 +1,5 @@
 /** Resources of xDS against the .proto files of Envoy's data-plane API, as an independent library reads them; and what is in them. */
 import { existsSync } from 'node:fs'
-import { Socket } from 'node:net'
 import { dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import * as fc from 'fast-check'
@@ -154,7 +153,7 @@ describe('resources', () => {
 
   it('are no longer built once the client has gone', async () => {
     held.clear()
-    const untilFirst = directory.for(new Socket(), () => held.size === 0)
+    const untilFirst = directory.for(() => held.size === 0)
     await snapshotOf('endpoints', ['web', 'taken'], 'rest', untilFirst)
     expect(held.size).toBe(1)
   })

@@ -59,7 +59,7 @@ describe('xDS over REST', () => {
     expect(await ask('endpoints', camel)).toMatchObject({ status: 200 })
   })
 
-  it('holds one parsed request of a user at a time', async () => {
+  it('holds one parsed request at a time', async () => {
     const log = pino({ level: 'silent' })
     let [held, most] = [0, 0]
     const slow = Object.assign(Object.create(directory) as typeof directory, {
@@ -84,7 +84,7 @@ describe('xDS over REST', () => {
     expect([replies.every(({ ok }) => ok), most]).toEqual([true, 1])
   })
 
-  it('answers while another request of that user has stalled', async () => {
+  it('answers while another request has stalled', async () => {
     const stalled = connect(Number(new URL(server.url).port), '127.0.0.1')
     using _closing = { [Symbol.dispose]: () => stalled.destroy() }
     const headers = 'Host: localhost\r\nContent-Type: application/json\r\nContent-Length: 2\r\nExpect: 100-continue'

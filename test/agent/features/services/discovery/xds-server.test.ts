@@ -215,6 +215,11 @@ describe('a stream', () => {
     expect(headers[':status']).toBe(415)
   })
 
+  it('is closed after a refusal, although its client has not finished', async () => {
+    const stream = open('/none').resume()
+    await expect.poll(() => stream.closed).toBe(true)
+  })
+
   it('ends when the agent stops, with a word to try again', async () => {
     const { say, next, stream } = ads()
     say(clusters)
@@ -241,30 +246,5 @@ it.each(['application/grpc', 'text/plain'])('survives a %s request that is reset
     ]),
   )
   await once(socket, 'close')
-  expect((await once(open(), 'response'))[0]).toMatchObject({ ':status': 200 })
-})
-
-it('parses costly headers over many turns of the event loop', async () => {
-  await once(open(), 'response')
-  // Puts an invalid name of 3,967 bytes into the table, and refers to it with each further byte.
-  const name = [0x40, 0x7f, 0x80, 30, ...Buffer.from(`${'a'.repeat(3_966)}(`), 0]
-  const headers = Buffer.from([0x83, 0x86, 0x84, 0x01, 1, 0x61, ...name, ...Buffer.alloc(12_000, 0xbe)])
-  const frame = Buffer.concat([Buffer.from(h2(1, 5, 1, [])), headers])
-  frame.writeUIntBE(headers.byteLength, 0, 3)
-  const socket = createConnection(session.socket.remotePort as number, '127.0.0.1').on('error', () => undefined)
-  socket.write(Buffer.concat([Buffer.from('PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n'), Buffer.from(h2(4, 0, 0, []))]))
-  await once(socket, 'data')
-  let received = ''
-  socket.on('data', (bytes) => (received += bytes.toString()))
-  // The ping's echo shows that the headers have been parsed.
-  socket.write(Buffer.concat([frame, Buffer.from(h2(6, 0, 0, [...Buffer.from('finished')]))]))
-  const turnsUs: number[] = []
-  while (!received.includes('finished') && !socket.closed) {
-    const before = process.threadCpuUsage()
-    await new Promise(setImmediate)
-    turnsUs.push(process.threadCpuUsage(before).user)
-  }
-  socket.destroy()
-  expect(Math.max(...turnsUs)).toBeLessThan(0.8 * turnsUs.reduce((sum, one) => sum + one))
   expect((await once(open(), 'response'))[0]).toMatchObject({ ':status': 200 })
 })

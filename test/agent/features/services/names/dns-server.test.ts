@@ -220,30 +220,22 @@ describe('noise', () => {
     expect(await ask(head, filler, question)).toBe(false)
   })
 
-  it('is dropped above one socket’s share, and sends others to TCP above the total', needs('dig'), async () => {
-    // All in one second.
-    using _clock = vi.spyOn(performance, 'now').mockReturnValue(performance.now() + 1_000)
+  it('sends clients to TCP while too many queries wait for their answers', needs('dig'), async () => {
     const question = Buffer.from('0001 0100 0001 0000 0000 0000 04686f6d65 00 0001 0001'.replaceAll(' ', ''), 'hex')
-    await using sockets = new AsyncDisposableStack()
-    const flood = async () => {
-      const udp = sockets.use(createSocket('udp4'))
-      const ask = () => udp.send(question, server.address.port, '127.0.0.1')
-      for (let nth = 0; nth < 500; nth++) {
-        ask()
-        await once(udp, 'message')
-      }
-      udp.on('message', heard)
-      ask()
+    let received = Promise.withResolvers<void>()
+    const hang = () => {
+      received.resolve()
+      return new Promise<never>(() => undefined)
     }
-    const heard = vi.fn()
-    const query = () => dig('+answer', '+stats', 'own.home.internal')
-    await flood()
-    expect(await query()).toMatch(/A 127.0.0.1.*\(UDP\)/s)
-    await Promise.all([flood(), flood(), flood()])
-    expect(await query()).toMatch(/A 127.0.0.1.*\(TCP\)/s)
-    expect(await dig('+comments', '+ignore', 'own.home.internal')).toContain('flags: qr aa tc')
-    expect(await dig('+comments', 'a!b.home.internal')).toContain('REFUSED')
-    expect(heard).not.toHaveBeenCalled()
+    await using busy = await DnsServer.start({ host: '127.0.0.1', port: 0 }, hang, pino({ level: 'silent' }))
+    await using udp = createSocket('udp4')
+    for (let nth = 0; nth < 512; nth++) {
+      received = Promise.withResolvers()
+      udp.send(question, busy.address.port, '127.0.0.1')
+      await received.promise
+    }
+    const { stdout } = await run('dig', ['@127.0.0.1', '-p', `${busy.address.port}`, '+ignore', 'own.home.internal'])
+    expect(stdout).toContain('flags: qr aa tc')
   })
 
   it('leaves the server answering', needs('dig'), async () => {

@@ -21,7 +21,6 @@ import { writeDatagram } from '../../../../../agent/features/services/names/sock
 import type { TunnelDialer } from '../../../../../agent/features/services/tunnels/dialer.ts'
 import { SocketBuffers } from '../../../../../agent/linux/sockets/socket-buffers.ts'
 import { run } from '../../../../support/agents.ts'
-import { isCollected } from '../../../../support/garbage.ts'
 import { needs } from '../../../../support/needs.ts'
 import { FakeDialer, FakeServices, instance, TcpServer } from '../fake-services.ts'
 
@@ -395,8 +394,12 @@ it('answers a CONNECT whose client sent everything and closed its side at once',
 
 it('passes on the end of a client that sent nothing after its CONNECT', async () => {
   const open = dialer.open.bind(dialer)
+  const accepted: Socket[] = []
+  const note = (message: unknown) => accepted.push((message as { socket: Socket }).socket)
+  subscribe('net.server.socket', note)
+  using _noting = { [Symbol.dispose]: () => unsubscribe('net.server.socket', note) }
   using _slow = vi.spyOn(dialer as TunnelDialer, 'open').mockImplementation(async (...asked) => {
-    await expect.poll(() => asked[2]?.readableEnded).toBe(true)
+    await expect.poll(() => accepted[0]?.readableEnded).toBe(true)
     return await open(asked[0])
   })
   const socket = connect(port, '127.0.0.1').end('CONNECT echo.home.internal:7 HTTP/1.1\r\nHost: echo\r\n\r\n')
@@ -508,7 +511,7 @@ describe('a plain request', () => {
     await open(head('/raw')).receives('é日')
   })
 
-  it.each([1, 200])('is answered when the client half-closes after sending %i at once', async (count) => {
+  it.each([1, 30])('is answered when the client half-closes after sending %i at once', async (count) => {
     const chunks = await connect(port, '127.0.0.1').end(head('/').repeat(count)).toArray()
     expect(chunks.join('').match(/HTTP\/1.1 200/g)).toHaveLength(count)
   })
@@ -543,7 +546,7 @@ describe('a plain request', () => {
     const clients = Array.from({ length: 20 }, () =>
       open(head('/raw') + large.repeat(32)).client.on('error', () => undefined),
     )
-    await expect.poll(() => clients.filter(({ closed }) => !closed).length).toBeLessThanOrEqual(9)
+    await expect.poll(() => clients.filter(({ closed }) => !closed).length).toBe(0)
     for (const client of clients) client.resetAndDestroy()
   })
 
@@ -585,6 +588,14 @@ describe('a plain request', () => {
     await expect(once(client, 'end')).rejects.toThrow('ECONNRESET')
   })
 
+  it('is reset if invalid input follows while its response is under way', async () => {
+    onRaw = (socket) => socket.write('HTTP/1.1 200 OK\r\n\r\npart')
+    const { client, receives } = open(head('/raw'))
+    await receives('part')
+    client.write('\0\0')
+    await expect(once(client, 'end')).rejects.toThrow('ECONNRESET')
+  })
+
   it('is refused readably to a client that first sends its whole upload', async () => {
     const sizeBytes = 32_000_000
     const client = connect(port, '127.0.0.1').on('error', () => undefined)
@@ -615,35 +626,12 @@ it.each([
   expect(head.match(/connection: .*/gi)).toEqual([`Connection: ${connection}`])
 })
 
-it.each([
-  ['is being served', (large: string) => `GET http://web.home.internal/raw HTTP/1.1\r\nHost: web\r\n${large}`],
-  [
-    'waits',
-    (large: string) => `GET http://web.home.internal/raw HTTP/1.1\r\nHost: web\r\n\r\nGET / HTTP/1.1\r\n${large}`,
-  ],
-])('counts a request that %s against the limit on buffers', async (_, textOf) => {
+it('counts a request that is being served against the limit on buffers', async () => {
   const warn = vi.fn()
   using _buffers = new SocketBuffers({ warn }, 8_000)
   onRaw = () => undefined
   const client = connect(port, '127.0.0.1').on('error', () => undefined)
-  client.resume().write(textOf(`X: ${'x'.repeat(12_000)}\r\n\r\n`))
+  client.resume().write(`GET http://web.home.internal/raw HTTP/1.1\r\nHost: web\r\nX: ${'x'.repeat(12_000)}\r\n\r\n`)
   await new Promise((resolve) => client.once('close', resolve))
   expect(warn).toHaveBeenCalledWith(expect.objectContaining({ connections: 1 }), 'socket.buffers_full')
-})
-
-it('keeps nothing of an answered request while its connection and tunnel stay open', async () => {
-  const requests: WeakRef<object>[] = []
-  const note = (message: unknown) => requests.push(new WeakRef((message as { request: object }).request))
-  subscribe('http.server.request.start', note)
-  using _noting = { [Symbol.dispose]: () => unsubscribe('http.server.request.start', note) }
-  // Or the idle tunnel would end after a second.
-  vi.useFakeTimers({ toFake: ['setTimeout'] })
-  using _timers = { [Symbol.dispose]: () => vi.useRealTimers() }
-  onRaw = (socket) => socket.write('HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n')
-  await using client = connect(port, '127.0.0.1')
-  client.write('GET http://web.home.internal/raw HTTP/1.1\r\nHost: web.home.internal\r\n\r\n')
-  await once(client, 'data')
-  const [request] = requests as [WeakRef<object>]
-  for (let turns = 0; turns < 20 && !isCollected(request); turns++) await new Promise(setImmediate)
-  expect(isCollected(request)).toBe(true)
 })

@@ -104,18 +104,6 @@ describe('open tunnels', () => {
     expect(warn).toHaveBeenCalledExactlyOnceWith(expect.objectContaining({ service: 'web' }), 'tunnel.buffers_full')
   })
 
-  it.each([{ direction: 'out', account: 1 }, { peerId: 'other' }] as const)(
-    'do not displace a fuller one of %j',
-    (other) => {
-      const holding = (mib: number) => Object.assign(new FakeStream(), { heldBytes: mib * 2 ** 20 })
-      const honest = holding(8)
-      flows.add(flow(honest, other))
-      for (let nth = 0; nth < 400; nth++) flows.add(flow(holding(1), { ...other, account: 2, peerId: 'id' }))
-      vi.advanceTimersToNextTimer()
-      expect([honest.destroyed, flows.list().length]).toEqual([false, 249])
-    },
-  )
-
   it('share their windows with stalled ones, but not with idle or closed ones', () => {
     const [active, stalled, idle] = [new FakeStream(), new FakeStream(), new FakeStream()]
     for (const stream of [active, stalled, idle]) flows.add(flow(stream))

@@ -10,7 +10,7 @@ import { CreditStream } from '../../../../../agent/engine/tunnels/credit-stream.
 import { TunnelStream } from '../../../../../agent/engine/tunnels/tunnel-stream.ts'
 import type { Offer } from '../../../../../agent/features/services/offers/offers.ts'
 import { FLOWS_MAX } from '../../../../../agent/features/services/tunnels/flows.ts'
-import { TunnelShares } from '../../../../../agent/features/services/tunnels/tunnel-shares.ts'
+import { TunnelLimit } from '../../../../../agent/features/services/tunnels/tunnel-limit.ts'
 import { until } from '../../../../support/agents.ts'
 import { instanceOf } from '../instance.ts'
 import { FakeMesh } from '../mesh.ts'
@@ -248,9 +248,12 @@ describe('a connection to a service whose node has gone away', () => {
   const LONG_MS = 60_000
   const AWAY = instanceOf({ peerId: 'pear', state: 'draining' })
 
-  it('waits while the node is away, unreachable or not offering yet, and takes a share meanwhile', async () => {
-    using during = vi.spyOn(TunnelShares.prototype, 'during')
-    const waits = (count: number) => wait('it waits', () => during.mock.calls.length === count)
+  it('waits while the node is away, unreachable or not offering yet, and counts as a tunnel meanwhile', async () => {
+    using reserve = vi.spyOn(TunnelLimit.prototype, 'reserve')
+    using open = vi.spyOn(TunnelLimit.prototype, 'open')
+    // Each attempt to open a tunnel reserves room too.
+    const waits = (count: number) =>
+      wait('it waits', () => reserve.mock.calls.length - open.mock.calls.length === count)
     const mesh = new FakeMesh()
     const apple = await mesh.member('apple', {}, LONG_MS)
     apple.away.push(AWAY)
@@ -303,26 +306,15 @@ describe('a connection to a service whose node has gone away', () => {
     mesh.change([])
     await expect(apple.dialer.open(WEB, signal)).rejects.toMatchObject({ code: 'not-found' })
   })
-
-  it('is refused when the shares are used up by others that wait', async () => {
-    const shares = new TunnelShares({ perMember: 1, total: 1 })
-    const share = { peerId: 'pear', client: undefined }
-    const back = Promise.withResolvers<void>()
-    const waiting = shares.during(share, signal, () => back.promise)
-    await expect(shares.during(share, signal, () => back.promise)).rejects.toMatchObject({ code: 'limit' })
-    back.resolve()
-    await waiting
-    await shares.during(share, signal, () => back.promise)
-  })
 })
 
 describe('the limits on tunnels', () => {
   it('cover datagrams to a service of this node', async () => {
-    using shared = vi.spyOn(TunnelShares.prototype, 'open')
+    using counted = vi.spyOn(TunnelLimit.prototype, 'open')
     const pear = await new FakeMesh().member('pear', { web: { proto: 'udp' } })
     pear.instances.push(instanceOf({ peerId: 'pear', proto: 'udp' }))
     const tunnel = await pear.dialer.openDatagrams(WEB, signal)
-    expect(shared).toHaveBeenCalledOnce()
+    expect(counted).toHaveBeenCalledOnce()
     const closed = new Promise<void>((resolve) => tunnel.onClose(resolve))
     expect(pear.flows.cut(() => true, 'evicted')).toBe(1)
     await closed
