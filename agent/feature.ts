@@ -2,14 +2,13 @@
 
 import type { Meter } from './base/metric.ts'
 import type { NetworkHooks } from './engine/networks/network.ts'
-import type { Config } from './features.ts'
 import type { Route } from './tools/api/route.ts'
 import type { Check } from './tools/api/schemas.ts'
 import type { Reported } from './tools/health/trouble.ts'
 import type { LoopbackHooks } from './tools/http/loopback.ts'
 
-/** A feature's contribution to the agent. Everything is optional. */
-export type Part = NetworkHooks &
+/** A feature's contribution to the agent. Everything is optional. `Config` has the keys that it reloads. */
+export type Part<Config = unknown> = NetworkHooks &
   LoopbackHooks & {
     /** Endpoints of the local API. */
     routes?: readonly Route[]

@@ -1,4 +1,7 @@
-/** All configuration keys, in the order of the documentation. The command line loads these tables too, so they import nothing heavy. */
+/**
+ * What features contribute outside a running agent: their configuration keys, in the order of the documentation, and
+ * their parts of an installation. The command line loads the keys too, so they import nothing heavy.
+ */
 
 import { MESH_KEYS } from './engine/mesh/keys.ts'
 import { RUN_KEYS } from './features/apps/keys.ts'
@@ -12,9 +15,10 @@ import { NAMES_KEYS } from './features/services/names/keys.ts'
 import { STORAGE_KEYS } from './features/storage/keys.ts'
 import { VOLUME_KEYS } from './features/volumes/keys.ts'
 import { VPN_KEYS } from './features/vpn/keys.ts'
+import type { Setup } from './system/install/parts.ts'
 import { DAEMON_KEYS } from './tools/config/common-keys.ts'
 import { type ConfigSources, type LoadedConfig, readConfig } from './tools/config/config.ts'
-import type { Key, ValuesOf } from './tools/config/values.ts'
+import type { Keys, ValuesOf } from './tools/config/values.ts'
 
 const TABLE = {
   ...DAEMON_KEYS,
@@ -33,8 +37,35 @@ const TABLE = {
 }
 
 export type Config = ValuesOf<typeof TABLE>
-export const KEYS: ReadonlyMap<string, Key> = new Map(Object.entries(TABLE))
+export const KEYS: Keys = new Map(Object.entries(TABLE))
 
 export function loadConfig(sources?: ConfigSources): LoadedConfig<Config> {
   return readConfig(TABLE, sources)
+}
+
+/** Loaded on demand, so that the daemon does not carry the installer. */
+export async function loadSetup(): Promise<Setup<Config>> {
+  const [nix, oci, names, vpn, apps, volumes, { takenPorts }, { completionScript }, { statusReport }] =
+    await Promise.all([
+      import('./features/nix/install/part.ts'),
+      import('./features/oci/install/part.ts'),
+      import('./features/services/names/install/part.ts'),
+      import('./features/vpn/install/part.ts'),
+      import('./features/apps/install/part.ts'),
+      import('./features/volumes/install/part.ts'),
+      import('./features/services/taken-ports.ts'),
+      import('./features/completion/command.ts'),
+      import('./features/status/command.ts'),
+    ])
+  return {
+    keys: KEYS,
+    loadConfig,
+    clients: [nix.nixPart, oci.containersPart, names.dnsPart],
+    helpers: [vpn.vpnPart, apps.runPart, volumes.volumesPart],
+    completion: completionScript,
+    status: statusReport,
+    takenPorts,
+    drain: apps.drain,
+    resume: apps.resume,
+  }
 }

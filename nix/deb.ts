@@ -27,6 +27,7 @@ import { fileURLToPath } from 'node:url'
 import { parseArgs } from 'node:util'
 import { gzipSync } from 'node:zlib'
 import type { Metafile } from 'esbuild'
+import { KEYS } from '../agent/features.ts'
 import { YOUNG_HEAP_FLAG } from '../agent/linux/memory.ts'
 import { commentedConfig } from '../agent/system/install/commented-config.ts'
 import { portsGenerator, socketUnits } from '../agent/system/systemd/socket-unit.ts'
@@ -110,11 +111,15 @@ exec ${node} ${NO_DEBUGGER_FLAG} ${LIBRARY}/main.js "$@"
 `,
     0o755,
   )
-  write(stage, `/usr/lib/systemd/system/${SERVICE_NAME}.service`, serviceUnit({ program: [PACKAGE_LAUNCHER] }))
+  write(
+    stage,
+    `/usr/lib/systemd/system/${SERVICE_NAME}.service`,
+    serviceUnit({ keys: KEYS, program: [PACKAGE_LAUNCHER] }),
+  )
   for (const [name, text] of Object.entries(socketUnits())) write(stage, `/usr/lib/systemd/system/${name}`, text)
   write(stage, `/usr/lib/systemd/system-generators/${SERVICE_NAME}`, portsGenerator(), 0o755)
   write(stage, `/usr/lib/sysusers.d/${SERVICE_NAME}.conf`, sysusersConf())
-  write(stage, SERVICE_CONFIG, commentedConfig())
+  write(stage, SERVICE_CONFIG, commentedConfig(KEYS))
 }
 
 type Documented = { version: string; metafile: Metafile; runtime: Runtime; date: Date }

@@ -411,7 +411,7 @@ in
       + lib.concatMapStrings (url: mirrorOf (prefixOf url)) (valueOf "registries");
     };
 
-    # Explained in agent/system/systemd/podman-units.ts. NixOS already delegates the cpu, memory and pids controllers to users.
+    # Explained in agent/features/apps/install/podman-units.ts. NixOS already delegates the cpu, memory and pids controllers to users.
     virtualisation.podman.enable = mkIf cfg.run.enable true;
     systemd.tmpfiles.rules = mkIf (cfg.run.enable || cfg.volumes.enable) (
       (if cfg.run.enable then run.tmpfiles else [ ])
@@ -429,7 +429,7 @@ in
         ++ lib.optional (key == "ExecStartPre") "+-/bin/sh -c '[ $$USER != undernet-run ] || ${run.limitCgroups}'"
       ) run.manager;
     };
-    # Explained in agent/system/systemd/drain-units.ts.
+    # Explained in agent/features/apps/install/drain-units.ts.
     systemd.services.undernet-drain = mkIf cfg.run.enable (drainUnit run.drain "multi-user.target");
     systemd.services.undernet-sleep = mkIf cfg.run.enable (drainUnit run.sleep "sleep.target");
     networking.networkmanager.dispatcherScripts = mkIf cfg.run.enable [
@@ -457,7 +457,7 @@ in
       };
     };
 
-    # Explained in agent/system/systemd/volumes-unit.ts.
+    # Explained in agent/features/volumes/install/units.ts.
     services.udev.packages = mkIf cfg.volumes.enable [
       (pkgs.writeTextDir "etc/${volumes.udev.path}" volumes.udev.text)
     ];
@@ -493,7 +493,7 @@ in
       ];
     };
 
-    # Explained in agent/system/install/vpn-units.ts. NixOS kernels have WireGuard.
+    # Explained in agent/features/vpn/install/units.ts. NixOS kernels have WireGuard.
     systemd.sockets.undernet-net = mkIf cfg.vpn.enable vpn.socket;
     systemd.services.undernet-net = mkIf cfg.vpn.enable {
       inherit (vpn.service) unitConfig;
@@ -509,7 +509,7 @@ in
     };
     networking.networkmanager.unmanaged = mkIf cfg.vpn.enable (map (name: "interface-name:${name}") vpn.devices);
 
-    # Explained in agent/system/systemd/dns-unit.ts.
+    # Explained in agent/features/services/names/install/dns-unit.ts.
     systemd.services.systemd-resolved = mkIf cfg.dns.enable {
       serviceConfig.LimitNOFILE = 524288;
     };
@@ -561,7 +561,7 @@ in
       };
     };
 
-    # Explained in agent/system/systemd/low-ports-unit.ts.
+    # Explained in agent/features/services/names/install/low-ports-unit.ts.
     systemd.sockets.undernet-resolver = mkIf cfg.dns.enable {
       description = "undernet agent: its port for the DNS filter";
       partOf = [ "undernet.socket" ];

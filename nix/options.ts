@@ -4,15 +4,16 @@
  */
 
 import { VPN_DEVICE } from '../agent/base/loopback-names.ts'
+import * as drain from '../agent/features/apps/install/drain-units.ts'
+import * as podman from '../agent/features/apps/install/podman-units.ts'
+import { dnsFilterSettings } from '../agent/features/services/names/install/dns-filter-unit.ts'
+import { lowPortsSettings } from '../agent/features/services/names/install/low-ports-unit.ts'
+import * as volumes from '../agent/features/volumes/install/units.ts'
+import { netServiceUnit, netSocketUnit } from '../agent/features/vpn/install/units.ts'
 import { KEYS } from '../agent/features.ts'
+import { RUN_HOME } from '../agent/linux/run-user.ts'
 import { CONTAINER_DEVICES } from '../agent/system/helpers/vpn/names.ts'
-import { netServiceUnit, netSocketUnit } from '../agent/system/install/vpn-units.ts'
-import { dnsFilterSettings } from '../agent/system/systemd/dns-filter-unit.ts'
-import * as drain from '../agent/system/systemd/drain-units.ts'
-import { lowPortsSettings } from '../agent/system/systemd/low-ports-unit.ts'
-import * as podman from '../agent/system/systemd/podman-units.ts'
 import { unitSections } from '../agent/system/systemd/unit.ts'
-import * as volumes from '../agent/system/systemd/volumes-unit.ts'
 import type { Environment } from '../agent/tools/config/paths.ts'
 import type { Form } from '../agent/tools/config/values.ts'
 import { CIRCUIT_PORTS, VPN_PORT } from '../protocols/vpn/addresses.ts'
@@ -43,7 +44,7 @@ export function optionsJson(): string {
 /** By section and setting; a repeated setting is a list. `LowPorts` and `DnsFilter` are the helpers' [Service] sections. */
 export function unitJson(): string {
   const sections = [
-    ...unitSections({ program: [PROGRAM], systemdVersion: SYSTEMD_VERSION }),
+    ...unitSections({ keys: KEYS, program: [PROGRAM], systemdVersion: SYSTEMD_VERSION }),
     { section: 'LowPorts', settings: lowPortsSettings(PROGRAM) },
     { section: 'DnsFilter', settings: dnsFilterSettings(PROGRAM) },
   ]
@@ -126,7 +127,7 @@ export function runJson(): string {
   const managerCommands = (key: string) =>
     podman.MANAGER_SETTINGS.flatMap((line) => (line.startsWith(`${key}=-`) ? line.slice(`${key}=-`.length) : []))
   return json({
-    home: podman.RUN_HOME,
+    home: RUN_HOME,
     tmpfiles: podman.RUN_TMPFILES,
     etc: {
       ...conf('hooks/loopback.json', podman.LOOPBACK_HOOK),

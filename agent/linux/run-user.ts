@@ -1,7 +1,5 @@
 /** The ids of Podman's user, from root's files. The VPN's helper reads them itself, since it does not trust the agent. */
-
 import { existsSync, readFileSync } from 'node:fs'
-import { RUN_USER } from '../system/systemd/podman-units.ts'
 import { findUser, rangesIn } from './account-files.ts'
 
 const UID_MAX = 2 ** 32 - 2
@@ -26,3 +24,6 @@ export function containerUids(): (readonly [first: number, last: number])[] {
 function read(path: string): string {
   return existsSync(path) ? readFileSync(path, 'utf8') : ''
 }
+export const RUN_USER = 'undernet-run'
+/** Holds the images, containers and volumes. */
+export const RUN_HOME = `/var/lib/${RUN_USER}`

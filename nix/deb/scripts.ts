@@ -4,17 +4,18 @@
  * the state; purge deletes the state and the user.
  */
 
+import { DRAIN_UNIT } from '../../agent/features/apps/install/drain-units.ts'
+import { HIDDEN_DAEMON_FILE } from '../../agent/features/nix/install/nix-daemon.ts'
+import { VOLUMES_IMAGES } from '../../agent/features/volumes/install/units.ts'
+import { RUN_HOME, RUN_USER } from '../../agent/linux/run-user.ts'
+import { VOLUMES_UNIT } from '../../agent/system/helpers/volumes/names.ts'
 import { ALLOW_FILE, NET_UNIT } from '../../agent/system/helpers/vpn/names.ts'
 import { END_ACCOUNT } from '../../agent/system/install/account.ts'
 import { LAUNCHER } from '../../agent/system/install/layout.ts'
 import { PAST_FUSE } from '../../agent/system/install/mounts.ts'
-import { HIDDEN_DAEMON_FILE } from '../../agent/system/install/nix-daemon.ts'
 import { MARK, MARKED_FILES } from '../../agent/system/systemd/client-marks.ts'
 import { RELOAD_SYSTEMD, WITH_DEADLINE } from '../../agent/system/systemd/deadline.ts'
-import { DRAIN_UNIT } from '../../agent/system/systemd/drain-units.ts'
-import { RUN_HOME, RUN_USER } from '../../agent/system/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/system/systemd/unit.ts'
-import { VOLUMES_IMAGES, VOLUMES_UNIT } from '../../agent/system/systemd/volumes-unit.ts'
 import { SERVICE_CONFIG } from '../../agent/tools/config/paths.ts'
 
 const UNIT = `${SERVICE_NAME}.service`

@@ -6,9 +6,14 @@ import assert from 'node:assert/strict'
 import { execFileSync } from 'node:child_process'
 import { copyFileSync, mkdirSync, symlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
+import {
+  GATEWAY_SOCKETS,
+  LINGER_FILE,
+  PODMAN_CONFIG,
+  PODMAN_SOCKET,
+} from '../../agent/features/apps/install/podman-units.ts'
 import type { InstanceList, InstanceView } from '../../agent/features/apps/schemas.ts'
 import type { DoctorResult } from '../../agent/features/doctor/schemas.ts'
-import { GATEWAY_SOCKETS, LINGER_FILE, PODMAN_CONFIG, PODMAN_SOCKET } from '../../agent/system/systemd/podman-units.ts'
 import { until } from '../support/agents.ts'
 import { HAS_CONTROLLERS, type Machine } from './machine.ts'
 import { expectClean, install, type Known, type Step } from './steps.ts'

@@ -2,6 +2,7 @@
  * The flake and its NixOS module under a real Nix, with the stub of nixpkgs beside this file: everything that comes out is forced, and what
  * must fail does. With UNDERNET_NIXPKGS_LIB=DIRECTORY (nixpkgs' own `lib`) the module's cases run with that one, too.
  */
+
 import { execFile, spawnSync } from 'node:child_process'
 import { cpSync, existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -9,11 +10,12 @@ import { join, resolve } from 'node:path'
 import { promisify } from 'node:util'
 import { stringify } from 'smol-toml'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { GATEWAY_SOCKETS, PODMAN_SOCKET, RUN_TMPFILES } from '../../agent/features/apps/install/podman-units.ts'
+import { dnsFilterSocketUnit } from '../../agent/features/services/names/install/dns-filter-unit.ts'
+import { dnsUnit } from '../../agent/features/services/names/install/dns-unit.ts'
+import { lowPortsSocketUnit, resolverSocketUnit } from '../../agent/features/services/names/install/low-ports-unit.ts'
 import { KEYS, loadConfig } from '../../agent/features.ts'
-import { dnsFilterSocketUnit } from '../../agent/system/systemd/dns-filter-unit.ts'
-import { dnsUnit } from '../../agent/system/systemd/dns-unit.ts'
-import { lowPortsSocketUnit, resolverSocketUnit } from '../../agent/system/systemd/low-ports-unit.ts'
-import { GATEWAY_SOCKETS, PODMAN_SOCKET, RUN_HOME, RUN_TMPFILES } from '../../agent/system/systemd/podman-units.ts'
+import { RUN_HOME } from '../../agent/linux/run-user.ts'
 import { unitSections } from '../../agent/system/systemd/unit.ts'
 import type { Form } from '../../agent/tools/config/values.ts'
 import { optionsJson } from '../../nix/options.ts'
@@ -154,7 +156,7 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     }).flatMap(([key, value]) => [value].flat().map((one) => `${key}=${one}`))
     const agent = serviceConfig.ExecStart?.toString().split(' ')[0] ?? ''
     expect(agent).toMatch(/^\/nix\/store\/.+\/bin\/agent$/)
-    const installed = unitSections({ program: [agent], systemdVersion: 257 })
+    const installed = unitSections({ keys: KEYS, program: [agent], systemdVersion: 257 })
       .flatMap((one) => one.settings)
       // It is for `systemctl enable`, which NixOS does not use.
       .filter(({ key }) => key !== 'Also')

@@ -19,8 +19,9 @@ import {
 } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { CONTAINERS_CONF, LOOPBACK_HOOK, PODMAN_CONFIG } from '../../agent/features/apps/install/podman-units.ts'
 import { Podman } from '../../agent/features/apps/podman/podman.ts'
-import { CONTAINERS_CONF, LOOPBACK_HOOK, PODMAN_CONFIG, RUN_USER } from '../../agent/system/systemd/podman-units.ts'
+import { RUN_USER } from '../../agent/linux/run-user.ts'
 import { type Outcome, type RealAgent, run, until } from './agents.ts'
 import { copy, imageAt } from './images.ts'
 

@@ -11,10 +11,10 @@ import { AgentError } from '../../base/error.ts'
 import { shellWord } from '../../base/printable.ts'
 import { findUser, userName } from '../../linux/account-files.ts'
 import { LINKS_MAX, linkTarget, O_PATH } from '../../linux/files/exact-path.ts'
-import { isInVolume } from '../../linux/files/in-volume.ts'
+import { isInVolume, VOLUMES_MOUNTS } from '../../linux/files/in-volume.ts'
 import { isShared } from '../../linux/files/shared-directory.ts'
 import { isThere, mounterOf, trueStats } from '../../linux/files/true-owner.ts'
-import { SERVICE_STATE, VOLUMES_MOUNTS } from '../../tools/config/paths.ts'
+import { SERVICE_STATE } from '../../tools/config/paths.ts'
 
 const NO_GROUP = 65_534
 const SERVICE_ACCOUNTS = /^undernet(?:-|$)/

@@ -10,7 +10,6 @@ import { encodeFrame } from '../../../protocols/frame.ts'
 import { DATAGRAM_BYTES_MAX } from '../../../protocols/tunnel/tunnel.ts'
 import { countParserBytes } from '../../base/parser-bytes.ts'
 import { UnreadBytes } from '../../base/unread-bytes.ts'
-import type { DatagramTunnel } from '../../features/services/tunnels/dialer.ts'
 import type { TunnelStream } from './tunnel-stream.ts'
 
 /** The send queue in each direction: about 40 ms on a fast link. Dropping a datagram is better than delaying it further. */
@@ -100,7 +99,7 @@ export class Datagrams {
 /** Relays between a connected UDP socket and a tunnel until either closes. */
 export function joinDatagrams(
   socket: Socket,
-  tunnel: Pick<DatagramTunnel, 'send' | 'onDatagram' | 'onClose' | 'close'>,
+  tunnel: Pick<Datagrams, 'send' | 'onDatagram' | 'onClose' | 'close'>,
 ): void {
   socket.on('message', (bytes) => tunnel.send(bytes))
   // Sending to a closed port raises an error. Treat it as one more lost datagram.

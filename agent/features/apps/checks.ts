@@ -6,20 +6,14 @@
 import { accessSync, constants, existsSync, globSync, readFileSync } from 'node:fs'
 import { withTimeout } from '../../base/abort.ts'
 import { findUser } from '../../linux/account-files.ts'
-import { ID_FILES, missingIds, missingPackages, packageAdvice, sharedId } from '../../system/install/podman-needs.ts'
-import {
-  GATEWAY_SOCKETS,
-  LINGER_FILE,
-  PODMAN_CONFIG,
-  PODMAN_SOCKET,
-  PODMAN_UNIT,
-  RUN_HOME,
-  RUN_USER,
-} from '../../system/systemd/podman-units.ts'
+import { RUN_HOME, RUN_USER } from '../../linux/run-user.ts'
+import { packageAdvice } from '../../system/install/machine.ts'
 import type { Check } from '../../tools/api/schemas.ts'
 import { isService } from '../../tools/config/paths.ts'
 import { type GpuMachine, gpuDevices, unreadableGpuFiles } from './host/gpu.ts'
 import { unlockAdvice } from './host/locked.ts'
+import { ID_FILES, missingIds, missingPackages, sharedId } from './install/podman-needs.ts'
+import { GATEWAY_SOCKETS, LINGER_FILE, PODMAN_CONFIG, PODMAN_SOCKET, PODMAN_UNIT } from './install/podman-units.ts'
 import { type Info, isSupported, type Podman } from './podman/podman.ts'
 
 /** Podman needs a second or two to start on a small machine. */

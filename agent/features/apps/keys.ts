@@ -1,7 +1,7 @@
 /** Configuration keys for running containers. */
 
-import { GATEWAY_SOCKETS, PODMAN_SOCKET } from '../../system/systemd/podman-units.ts'
 import { type KeyTable, optionalPath, path, type ValuesOf } from '../../tools/config/values.ts'
+import { GATEWAY_SOCKETS, PODMAN_SOCKET } from './install/podman-units.ts'
 
 export const RUN_KEYS = {
   podman: {

@@ -22,7 +22,7 @@ import { createGzip } from 'node:zlib'
 import { AgentError } from '../../base/error.ts'
 import { type TarFile, writeTar } from '../../base/tar.ts'
 import { databaseFiles } from '../../engine/state/directory.ts'
-import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY, MANIFEST } from './format.ts'
+import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY, MANIFEST } from '../../system/helpers/state/backup-format.ts'
 
 /** In the state directory. */
 const WORK = 'backup.new'

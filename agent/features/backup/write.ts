@@ -5,8 +5,8 @@ import { AgentError } from '../../base/error.ts'
 import { encrypterFor } from '../../engine/credentials/keys/passphrase.ts'
 import { sizeText, syncPath } from '../../engine/state/disk.ts'
 import { errorAt, holdNewPath } from '../../linux/files/held-path.ts'
-import { BACKUP_BYTES_MAX } from './format.ts'
-import { readBackup } from './read.ts'
+import { BACKUP_BYTES_MAX } from '../../system/helpers/state/backup-format.ts'
+import { readBackup } from '../../system/helpers/state/read-backup.ts'
 
 /** The agent copies and compresses its databases before it sends anything. */
 const SILENCE_MS_MAX = 10 * 60_000

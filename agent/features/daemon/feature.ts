@@ -1,16 +1,14 @@
-/** The daemon's own part: the configuration in force, reloading it, and the local API, which serves the routes of all parts. */
-
 import { AgentError } from '../../base/error.ts'
+/** A person's socket is for that person only; the service's socket is also for its group. */
+import type { HttpAddress } from '../../base/loopback-names.ts'
 import type { Context } from '../../engine/context.ts'
 import { diskError } from '../../engine/state/disk.ts'
 import type { Part } from '../../feature.ts'
-import type { Config } from '../../features.ts'
 import type { HeldSockets } from '../../system/systemd/held-sockets.ts'
 import type { Warning } from '../../tools/api/schemas.ts'
 import { ApiServer } from '../../tools/api/server.ts'
 import type { DaemonConfig } from '../../tools/config/common-keys.ts'
-import type { LoadedConfig } from '../../tools/config/config.ts'
-import { changedKeys } from '../../tools/config/config.ts'
+import { changedKeys, type LoadedConfig } from '../../tools/config/config.ts'
 import { configRoutes } from './api.ts'
 import {
   configWarning,
@@ -22,11 +20,15 @@ import {
   staleWarnings,
 } from './warnings.ts'
 
-/** A person's socket is for that person only; the service's socket is also for its group. */
 const SOCKET_MODE_PERSON = 0o600
 const SOCKET_MODE_SERVICE = 0o660
 
-type DaemonDeps = { loaded: LoadedConfig<Config>; sockets: HeldSockets; isShared: boolean; parts: readonly Part[] }
+type DaemonDeps = {
+  loaded: LoadedConfig<DaemonConfig & { proxy: HttpAddress | undefined }>
+  sockets: HeldSockets
+  isShared: boolean
+  parts: readonly Part[]
+}
 
 export function startDaemon({ config, log }: Context<DaemonConfig>, { loaded, sockets, isShared, parts }: DaemonDeps) {
   let current = loaded

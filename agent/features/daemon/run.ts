@@ -1,12 +1,10 @@
 /** The life of the agent's process: its log, its signals, its reports to systemd, and a stop within a deadline. */
 
 import { reasonOf } from '../../base/error.ts'
-import type { Log } from '../../base/log.ts'
-import { makeLog } from '../../base/log.ts'
+import { type Log, makeLog } from '../../base/log.ts'
+import type { Context } from '../../engine/context.ts'
 import { onDamage } from '../../engine/state/watched-database.ts'
-import type { Config } from '../../features.ts'
 import { FreedMemory, IdleCollector } from '../../linux/memory.ts'
-import { startNode } from '../../node.ts'
 import { addCallFilter } from '../../system/systemd/call-filter.ts'
 import type { HeldSockets } from '../../system/systemd/held-sockets.ts'
 import { openJournal } from '../../system/systemd/journal.ts'
@@ -14,6 +12,7 @@ import { Notifier } from '../../system/systemd/notify.ts'
 import { refuseIfHeld } from '../../system/systemd/service-hold.ts'
 import { askOwnSocket, Supervision } from '../../system/systemd/supervision.ts'
 import { SERVICE_NAME } from '../../system/systemd/unit.ts'
+import type { DaemonConfig } from '../../tools/config/common-keys.ts'
 import type { LoadedConfig } from '../../tools/config/config.ts'
 import { AgentMetrics } from '../metrics/feature.ts'
 import { surviveStreamErrors } from './stream-errors.ts'
@@ -21,12 +20,27 @@ import { surviveStreamErrors } from './stream-errors.ts'
 /** systemd and people wait this long for a stop; whatever has not ended by then ends with the process. */
 const STOP_MS_MAX = 4_500
 
+export type NodeInit<Config> = Pick<Context, 'log' | 'stack'> & {
+  loaded: LoadedConfig<Config>
+  sockets: HeldSockets
+  metrics: AgentMetrics
+}
+
+/** The function of node.ts that puts an agent together. */
+export type StartNode<Config> = (
+  init: NodeInit<Config>,
+) => Promise<{ reload: Parameters<Supervision['reload']>[0]; summary: () => string }>
+
 /**
  * Runs an agent until SIGTERM or SIGINT, and returns the exit code.
  *
  * @throws {AgentError} when it cannot start.
  */
-export async function runAgent(config: LoadedConfig<Config>, sockets: HeldSockets): Promise<number> {
+export async function runAgent<Config extends DaemonConfig>(
+  startNode: StartNode<Config>,
+  config: LoadedConfig<Config>,
+  sockets: HeldSockets,
+): Promise<number> {
   const startedMs = performance.now()
   const metrics = new AgentMetrics()
   const onEntry = (level: string, event: string) => metrics.logged(level, event)

@@ -1,5 +1,6 @@
 /** Warnings about the agent's ports and configuration. */
 
+import type { HttpAddress } from '../../base/loopback-names.ts'
 import { readSettings } from '../../linux/files/read-settings.ts'
 import {
   connectingToLoopback,
@@ -13,7 +14,6 @@ import { hasIpv6Loopback } from '../../linux/sockets/ipv6-loopback.ts'
 import { marksIn, staleWarning } from '../../system/systemd/client-marks.ts'
 import type { Check, Warning } from '../../tools/api/schemas.ts'
 import { HOLD_FIRST_PORT, HOLD_PORTS } from '../../tools/config/paths.ts'
-import type { HttpAddress } from '../../tools/config/values.ts'
 
 /** Loopback ports that systemd does not hold, because the socket unit is missing or lists other ports. */
 export function portWarnings(unreserved: readonly string[], lacksFirst = false): Warning[] {

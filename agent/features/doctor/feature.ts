@@ -1,10 +1,9 @@
 /** What `agent doctor` learns from a running agent: the checks and warnings of all parts. A warning's code is the id of its finding. */
 
-import type { Part } from '../../feature.ts'
-import { warningsOf } from '../../feature.ts'
+import { type Part, warningsOf } from '../../feature.ts'
 import type { Check } from '../../tools/api/schemas.ts'
+import { FAILURES } from '../../tools/health/trouble.ts'
 import { doctorRoutes } from './api.ts'
-import { FAILURES } from './failures.ts'
 
 export function startDoctor(parts: readonly Part[]): Part {
   const runChecks = async (signal: AbortSignal) => {

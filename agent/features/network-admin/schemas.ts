@@ -10,6 +10,7 @@ import {
 } from '../../../protocols/membership/words.ts'
 import { EXPORT_LENGTH_MAX } from '../../engine/credentials/keys/sealed-root.ts'
 import { count, networkRef, time } from '../../tools/api/schemas.ts'
+import { shareMode } from '../nix/schemas.ts'
 
 /** Long enough for a peer id, or a verb with its service. */
 export const REF_LENGTH_MAX = 128
@@ -101,8 +102,6 @@ export type RenameRequest = Omit<z.infer<typeof renameRequest>, 'member'>
 
 export const labelsView = z.record(z.string(), z.string())
 const listedLabelsView = z.record(z.string(), z.array(z.string()))
-/** `published`: only what was published in the network. `store`: the whole Nix store, except for private paths. */
-export const shareMode = z.enum(['published', 'store'])
 
 export const delegatedRights = z.object({
   may: z.array(right),

@@ -16,6 +16,7 @@ import type { Host } from '../../engine/mesh/host.ts'
 import { ClosedNetwork, publishersOf } from '../../engine/networks/closed-network.ts'
 import { type Network, PerNetwork } from '../../engine/networks/network.ts'
 import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
+import { sharingChecks } from '../../engine/networks/upstream-sharing.ts'
 import type { Part } from '../../feature.ts'
 import { NIX_DAEMON_DIRECTORY } from '../../system/systemd/unit.ts'
 import type { Route } from '../../tools/api/route.ts'
@@ -25,7 +26,6 @@ import type { Artifact } from '../artifacts/artifacts.ts'
 import type { Catalog } from '../artifacts/catalog.ts'
 import { networkToPush } from '../artifacts/destination.ts'
 import type { PublishRequest } from '../artifacts/schemas.ts'
-import { sharingChecks } from '../doctor/upstream-sharing.ts'
 import { nixRoutes } from './api.ts'
 import { nixConf } from './client-conf.ts'
 import { Closures, hashPartOf } from './closures.ts'
@@ -95,7 +95,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
     verbs: (digest, network, use) =>
       use && !use.private && upstreams.isPrivate(digest) && !isSharedOnPurpose(digest, network, deps) ? [] : undefined,
   })
-  const part: Part = {
+  const part: Part<NixConfig> = {
     routes: routesOf(context, deps, cache),
     http: (app) => registerHttp(app, context, { ...deps, substituter, pushes }),
     metrics: meter(METRICS, { nixStore, substituter }),

@@ -1,7 +1,6 @@
 /** Requests and replies of the local API for Nix. */
 import { z } from 'zod'
 import { count, networkRef } from '../../tools/api/schemas.ts'
-import { shareMode } from '../network-admin/schemas.ts'
 
 export const trustedKey = z.object({
   /** The part of the key before the colon. */
@@ -24,6 +23,8 @@ export const nixConf = z.object({
 })
 export type NixConfView = z.infer<typeof nixConf>
 
+/** `published`: only what was published in the network. `store`: the whole Nix store, except for private paths. */
+export const shareMode = z.enum(['published', 'store'])
 export const shareRequest = z.strictObject({ network: networkRef, share: shareMode })
 export type ShareRequest = z.infer<typeof shareRequest>
 export type ShareMode = ShareRequest['share']

@@ -1,20 +1,18 @@
 /** OCI images: the registry on loopback, tags in each network, and `agent image`. */
 
-import type { MetricTable } from '../../base/metric.ts'
-import { gauge, meter } from '../../base/metric.ts'
+import { gauge, type MetricTable, meter } from '../../base/metric.ts'
 import type { Context } from '../../engine/context.ts'
 import type { Host } from '../../engine/mesh/host.ts'
 import { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import { WITHDRAWN_MAX } from '../../engine/networks/network.ts'
+import { sharingChecks } from '../../engine/networks/upstream-sharing.ts'
 import type { Part } from '../../feature.ts'
 import type { DaemonConfig } from '../../tools/config/common-keys.ts'
 import type { Loopback } from '../../tools/http/loopback.ts'
-import { sharingChecks } from '../doctor/upstream-sharing.ts'
 import { imageRoutes } from './api.ts'
 import { Images } from './images.ts'
 import type { OciConfig } from './keys.ts'
-import type { RegistryDeps } from './registry.ts'
-import { Registry } from './registry.ts'
+import { Registry, type RegistryDeps } from './registry.ts'
 import { Passes } from './serve/passes.ts'
 import { registerOciRoutes } from './serve/routes.ts'
 import { ImageTags } from './tags/image-tags.ts'
@@ -55,7 +53,7 @@ export function startOci(
     loopback,
   })
   const catalog = (last: string) => registry.catalog(last)
-  const part: Part = {
+  const part: Part<OciConfig> = {
     routes: imageRoutes(images),
     http: (app) =>
       registerOciRoutes(app, {

@@ -73,7 +73,7 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
   const list = (confinedTo?: Caller['confinedTo']) =>
     confinedTo === undefined ? listPeers(deps) : confined(listPeers(deps), confinedTo, networks)
   const hostPorts = [...socketsOf('self', 'udp').map(({ port }) => port), ...(mdns ? [MDNS_PORT] : [])]
-  const part: Part = {
+  const part: Part<MeshConfig> = {
     routes: peerRoutes({ peers: list, ping: (peer, signal) => ping(peer, deps, signal) }),
     metrics: meter(METRICS, { ...deps, bootstraps }),
     ports: () => host.ports(),

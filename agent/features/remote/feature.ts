@@ -33,10 +33,9 @@ type Deps = {
 }
 type Https = { endpoint: Endpoint; url: string; certificate: Certificate; load(config: RemoteConfig): Certificate }
 
-export function startRemote(
-  context: Context<RemoteConfig & DaemonConfig & Pick<NixConfig, 'trustedNetworks'>>,
-  { host, admission, networks, taken, parts }: Deps,
-): Part {
+type Config = RemoteConfig & DaemonConfig & Pick<NixConfig, 'trustedNetworks'>
+
+export function startRemote(context: Context<Config>, { host, admission, networks, taken, parts }: Deps): Part<Config> {
   const { config, db, log } = context
   const { audit } = admission
   const tokens = new Tokens(db)

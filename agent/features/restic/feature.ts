@@ -23,7 +23,7 @@ type Deps = { admission: AdmissionControl; networks: RunningNetworks; loopback: 
 export function startRestic(
   { config, state, log }: Context<ResticConfig>,
   { admission, networks, loopback }: Deps,
-): Part {
+): Part<ResticConfig> {
   let quotaBytes = config.resticQuotaBytes
   const directory = state.file('restic')
   const repositories = new Repositories(directory)

@@ -1,6 +1,6 @@
 /** The local API for services: offers, instances, tunnels, traces and port forwards. */
 import { z } from 'zod'
-import { type Caller, networkFor, sees } from '../../tools/api/caller.ts'
+import { networkFor, sees } from '../../tools/api/caller.ts'
 import { type Route, route } from '../../tools/api/route.ts'
 import type { ServiceRequests } from './requests.ts'
 import {
@@ -12,9 +12,9 @@ import {
   name,
   network,
   portList,
-  type ServiceView,
   serviceDetail,
   services,
+  shownTo,
   trace,
 } from './schemas.ts'
 
@@ -24,12 +24,6 @@ export type ServiceApi = Pick<
   ServiceRequests,
   'services' | 'service' | 'add' | 'drain' | 'remove' | 'connections' | 'ports' | 'trace' | 'forward'
 >
-
-/** Removes the path of the health check for callers on other machines. */
-export function shownTo<View extends ServiceView>({ kind }: Caller, view: View): View {
-  if (kind === 'local' || view.offer === null) return view
-  return { ...view, offer: { ...view.offer, check: view.offer.check.replace(/:.*/, '') } }
-}
 
 export function serviceRoutes(api: ServiceApi): Route[] {
   return [

@@ -1,7 +1,6 @@
 /** Services and tunnels among the members of closed networks. */
 
-import type { MetricTable } from '../../base/metric.ts'
-import { counter, gauge, meter } from '../../base/metric.ts'
+import { counter, gauge, type MetricTable, meter } from '../../base/metric.ts'
 import type { Context } from '../../engine/context.ts'
 import type { Host } from '../../engine/mesh/host.ts'
 import type { AdmissionControl } from '../../engine/networks/admission-control.ts'
@@ -65,7 +64,7 @@ export function startRouting({ config, db, log, stack }: Context<RoutingConfig>,
     ping: (peerId, signal) => host.ping(peerId, signal),
     log,
   })
-  const part: Part = {
+  const part: Part<RoutingConfig> = {
     routes: serviceRoutes(api),
     metrics: meter(METRICS, { flows: router.flows, api }),
     warnings: () => router.warnings(),

@@ -6,6 +6,7 @@ import {
   LABELS_MAX,
   NAME_PATTERN,
 } from '../../../protocols/membership/words.ts'
+import type { Caller } from '../../tools/api/caller.ts'
 import { count, errorLine } from '../../tools/api/schemas.ts'
 import { WEB_HOST_PATTERN } from './service-values.ts'
 
@@ -205,3 +206,17 @@ export const forwardEvent = z.union([
   errorLine,
 ])
 export type ForwardEvent = Exclude<z.infer<typeof forwardEvent>, { type: 'error' }>
+
+export const portForward = forwardRequest.pick({ host: true, port: true, webHosts: true }).extend({
+  ref: z.string().max(128),
+  network: z.string().max(128).optional(),
+  /** The port in the container. */
+  target: z.int().min(1).max(65_535),
+})
+export type PortForward = z.infer<typeof portForward>
+
+/** Removes the path of the health check for callers on other machines. */
+export function shownTo<View extends ServiceView>({ kind }: Caller, view: View): View {
+  if (kind === 'local' || view.offer === null) return view
+  return { ...view, offer: { ...view.offer, check: view.offer.check.replace(/:.*/, '') } }
+}

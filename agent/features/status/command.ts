@@ -3,17 +3,19 @@
 import { NETWORKS_MAX } from '../../../protocols/hello/limits.ts'
 import { AgentError } from '../../base/error.ts'
 import { printable } from '../../base/printable.ts'
+import type { Setup } from '../../system/install/parts.ts'
 import type { Client } from '../../tools/api/client.ts'
 import type { CommandLine } from '../../tools/cli/command-line.ts'
 import { count, showDuration, showMs, showSize } from '../../tools/cli/measures.ts'
 import { connectedName } from '../../tools/cli/peer-name.ts'
 import { fields, shorten, wrap } from '../../tools/cli/table.ts'
 import type { Style, Terminal } from '../../tools/cli/terminal.ts'
+import type { Health, Trouble } from '../../tools/health/schemas.ts'
 import { type Ending, endingOf, endingText } from '../network-admin/commands/lifetime.ts'
 import { shortAddress } from '../peers/command.ts'
 import type { PeerView } from '../peers/schemas.ts'
 import { showState } from '../services/services.ts'
-import type { ConfinedStatus, Health, Status, Trouble } from './schemas.ts'
+import type { ConfinedStatus, Status } from './schemas.ts'
 
 /** More names than this fill the line; `agent peers` has them all. */
 const PEERS_SHOWN_MAX = 4
@@ -190,4 +192,10 @@ function cacheText(http: string | null, content: Status['content']): string {
   if (http === null) return 'off'
   const asked = content.hits + content.misses
   return `${printable(http)}/nix${asked > 0 ? `, ${count(content.hits, 'hit')}, ${count(content.misses, 'miss', 'misses')}` : ''}`
+}
+
+/** The status that `agent install` ends with. */
+export const statusReport: Setup['status'] = async (client, { terminal }) => {
+  const status = await client.get<Status>('status')
+  return { status, lines: () => statusScreen(status, terminal) }
 }

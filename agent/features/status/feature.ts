@@ -9,12 +9,13 @@ import { type Part, reportsOf } from '../../feature.ts'
 import { summaryOf } from '../../system/systemd/supervision.ts'
 import { type Caller, sees } from '../../tools/api/caller.ts'
 import type { DaemonConfig } from '../../tools/config/common-keys.ts'
+import type { Health, Trouble } from '../../tools/health/schemas.ts'
 import { healthOf, ranked } from '../../tools/health/trouble.ts'
 import type { Loopback } from '../../tools/http/loopback.ts'
-import { shownTo } from '../services/api.ts'
+import { shownTo } from '../services/schemas.ts'
 import { statusRoutes } from './api.ts'
 import { firstStep, memberTroubles, rootKeyNotices } from './members.ts'
-import type { ConfinedStatus, Health, Status, Trouble } from './schemas.ts'
+import type { ConfinedStatus, Status } from './schemas.ts'
 
 type StatusDeps = {
   host: Pick<Host, 'peerId' | 'addresses' | 'connected'>

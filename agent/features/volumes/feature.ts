@@ -59,7 +59,7 @@ export const METRICS: MetricTable<() => VolumeView[]> = {
 export function startVolumes(
   { config, state, db, key }: Context<VolumeConfig>,
   { host, admission, networks }: Deps,
-): Part & VolumeSites {
+): Part<VolumeConfig> & VolumeSites {
   const stores = new Stores(connectDisks(config.volumeHelper), state.file('volumes'), config.volumeRoomBytes)
   const inventory = new Inventory(db)
   const sites = new Map<string, Volumes>()

@@ -1,6 +1,6 @@
 /** Configuration keys for volumes. */
 
-import { VOLUMES_SOCKET } from '../../system/systemd/volumes-unit.ts'
+import { VOLUMES_SOCKET } from '../../system/helpers/volumes/names.ts'
 import { duration, type KeyTable, optionalPath, optionalSize, type ValuesOf } from '../../tools/config/values.ts'
 
 const DAY_MS = 86_400_000

@@ -23,3 +23,5 @@ export function isInVolume(entry: number | string): boolean {
     throw error
   }
 }
+/** Where the helper for volumes mounts them. */
+export const VOLUMES_MOUNTS = '/run/undernet-volumes'

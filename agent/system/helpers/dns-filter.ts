@@ -1,5 +1,5 @@
 /**
- * A helper between the system's resolver and the agent (system/systemd/dns-filter-unit.ts), which passes on only answers that stay within their zone.
+ * A helper between the system's resolver and the agent (services/names/install/dns-filter-unit.ts), which passes on only answers that stay within their zone.
  * A compromised agent could otherwise add an alias and an address for any name: systemd-resolved forwards those, and dnsmasq caches them.
  */
 
@@ -7,12 +7,10 @@ import { once } from 'node:events'
 import { connect } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { type Log, makeLog } from '../../base/log.ts'
-import { DNS_FILTER_PLACE, RESOLVER_PLACE } from '../../base/loopback-names.ts'
+import { DNS_FILTER_PLACE, type HttpAddress, RESOLVER_PLACE } from '../../base/loopback-names.ts'
 import { RESERVED_NETWORK_NAMES } from '../../base/reserved-names.ts'
 import { connectUdp } from '../../base/udp.ts'
 import { UnreadBytes } from '../../base/unread-bytes.ts'
-import { DnsServer, type Responder } from '../../features/services/names/dns-server.ts'
-import type { HttpAddress } from '../../tools/config/values.ts'
 import {
   emptyReply,
   RCODE,
@@ -22,6 +20,7 @@ import {
   withLength,
   writeReply,
 } from '../../tools/dns/message.ts'
+import { DnsServer, type Responder } from '../../tools/dns/server.ts'
 
 /** Queries wait while the agent starts. By then the resolver has asked again. */
 const REPLY_MS_MAX = 10_000

@@ -1,6 +1,6 @@
 /**
  * Ports below 1024 on the addresses of names. With CAP_NET_BIND_SERVICE, a compromised agent could bind them on any address and replace the system's
- * resolver. So a helper has that capability instead (system/systemd/low-ports-unit.ts): it binds only 127.64.0.0 and up, and passes the socket on.
+ * resolver. So a helper has that capability instead (services/names/install/low-ports-unit.ts): it binds only 127.64.0.0 and up, and passes the socket on.
  * It binds only TCP: the holder of a UDP socket can choose any source address (IP_PKTINFO), and so forge the resolver's answers.
  *
  * They exchange Unix datagrams. A request is the socket type, port and IPv4 address, in 7 bytes. The reply is one byte: an errno, or 0 with a

@@ -6,12 +6,12 @@
  *
  * Known gap: a process that keeps forking under a subordinate id can survive. Only a reboot certainly ends an intruder.
  */
+
 import { lstatSync, readdirSync, readFileSync } from 'node:fs'
 import { AgentError } from '../../base/error.ts'
 import { type IdRange, idsIn, rangesIn } from '../../linux/account-files.ts'
 import type { Command, Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
-import { freeSystemId } from './podman-needs.ts'
 import type { Root } from './root.ts'
 
 /** A killed process is gone within a round or two, unless it waits for a disk. */
@@ -132,4 +132,14 @@ export async function endAccount(root: Root, run: Run, manifest: Manifest, name:
   throw new AgentError('failed', `cannot end the jobs and processes of the user ${name}:\n${output}`, {
     next: 'If a disk is full, free some space. Otherwise restart the machine. Then run the command again.',
   })
+}
+/** The ids of system users, which systemd-sysusers gives out from the top. */
+const SYSTEM_IDS = { first: 100, last: 999 }
+
+/** Given the text of /etc/passwd and /etc/group, the highest system id that is neither there nor `used`. */
+export function freeSystemId(text: string, used: readonly IdRange[]): number | undefined {
+  const taken = new Set(idsIn(text))
+  const isUsed = (id: number) => used.some(({ first, count }) => id >= first && id < first + count)
+  for (let id = SYSTEM_IDS.last; id >= SYSTEM_IDS.first; id--) if (!taken.has(id) && !isUsed(id)) return id
+  return undefined
 }

@@ -5,6 +5,7 @@
  * A file that the installer did not create is a conflict, unless `force` is set, which saves a copy. An installed file that was edited later is left
  * alone.
  */
+
 import { mkdirSync, unlinkSync } from 'node:fs'
 import { dirname } from 'node:path'
 import { AgentError } from '../../base/error.ts'
@@ -232,4 +233,8 @@ function makeDirectories(path: string, part: Part, root: Root, manifest: Manifes
   }
   // The installing user's umask must not affect the result.
   for (const one of missing) root.makeReadable(one)
+}
+
+export function wholeFile(part: Part, path: string, lines: readonly string[], mode = 0o644): Wanted {
+  return { kind: 'file', part, path, text: lines.map((line) => `${line}\n`).join(''), mode }
 }

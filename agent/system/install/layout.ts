@@ -5,6 +5,7 @@
 
 import { YOUNG_HEAP_FLAG } from '../../linux/memory.ts'
 import { SERVICE_CONFIG, UNIT_FILE } from '../../tools/config/paths.ts'
+import type { Keys } from '../../tools/config/values.ts'
 import { portsGenerator, socketUnits } from '../systemd/socket-unit.ts'
 import { NO_DEBUGGER_FLAG, SERVICE_NAME, serviceUnit, sysusersConf } from '../systemd/unit.ts'
 import type { Wanted } from './change.ts'
@@ -14,7 +15,7 @@ import { MAIN, NODE, type Program } from './program.ts'
 export const UNIT = `${SERVICE_NAME}.service`
 export const SOCKET_UNIT = `${SERVICE_NAME}.socket`
 export const SYSUSERS = `${SERVICE_NAME}.conf`
-/** Only older versions made the second. */
+/** Only the first release created the second directory. */
 export const STATE_DIRECTORIES = [`/var/lib/${SERVICE_NAME}`, `/var/cache/${SERVICE_NAME}`]
 export const PROGRAMS = `/usr/local/lib/${SERVICE_NAME}`
 /** A symlink to the active version. */
@@ -33,13 +34,13 @@ const COMPLETIONS = {
 export type Shell = keyof typeof COMPLETIONS
 export const SHELLS = Object.keys(COMPLETIONS) as Shell[]
 
-type Given = { program: Program; systemdVersion: number; completion: (shell: Shell) => string }
+type Given = { keys: Keys; program: Program; systemdVersion: number; completion: (shell: Shell) => string }
 
 /** The agent's own files in installation order. Those that let systemd start it come last. */
-export function agentFiles({ program, systemdVersion, completion }: Given): Wanted[] {
+export function agentFiles({ keys, program, systemdVersion, completion }: Given): Wanted[] {
   const node = `${CURRENT}/${NODE}`
   const bundle = `${CURRENT}/${MAIN}`
-  const unit = serviceUnit({ program: [node, NO_DEBUGGER_FLAG, YOUNG_HEAP_FLAG, bundle], systemdVersion })
+  const unit = serviceUnit({ keys, program: [node, NO_DEBUGGER_FLAG, YOUNG_HEAP_FLAG, bundle], systemdVersion })
   const part = 'agent'
   return [
     { kind: 'tree', part, path: `${PROGRAMS}/${program.id}`, program },
@@ -48,7 +49,7 @@ export function agentFiles({ program, systemdVersion, completion }: Given): Want
     ...SHELLS.map((shell): Wanted => {
       return { kind: 'file', part, path: COMPLETIONS[shell], text: `${completion(shell)}\n`, mode: 0o644 }
     }),
-    { kind: 'file', part, path: SERVICE_CONFIG, text: commentedConfig(), mode: 0o644, isYours: true },
+    { kind: 'file', part, path: SERVICE_CONFIG, text: commentedConfig(keys), mode: 0o644, isYours: true },
     { kind: 'file', part, path: `/etc/sysusers.d/${SYSUSERS}`, text: sysusersConf(), mode: 0o644 },
     { kind: 'file', part, path: GENERATOR, text: portsGenerator(), mode: 0o755 },
     ...Object.entries(socketUnits()).map(([name, text]): Wanted => {

@@ -1,15 +1,16 @@
 /** Checks whether the target machine allows an installation, and runs commands on it. */
+
 import { type ExecFileException, execFile } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { existsSync, mkdirSync } from 'node:fs'
-import { dirname, join } from 'node:path'
+import { delimiter, dirname, join } from 'node:path'
 import { promisify } from 'node:util'
 import { AgentError } from '../../base/error.ts'
 import { lockFile } from '../../linux/files/file-lock.ts'
-import { PACKAGE_UNITS, stateDirectory, UNIT_FILE } from '../../tools/config/paths.ts'
+import { PACKAGE_LAUNCHER, PACKAGE_UNITS, stateDirectory, UNIT_FILE } from '../../tools/config/paths.ts'
 import { RELOAD_SYSTEMD, TIMED_OUT, WITH_DEADLINE } from '../systemd/deadline.ts'
 import { JOB_SECONDS_MAX, SERVICE_NAME } from '../systemd/unit.ts'
-import { UNIT } from './layout.ts'
+import { LAUNCHER, UNIT } from './layout.ts'
 import { AS_ROOT, type Root } from './root.ts'
 
 /** Leaves `with_deadline` time to end first. */
@@ -27,6 +28,7 @@ type Outcome = { status: number; output: string }
 export type Run = (command: Command) => Promise<Outcome>
 
 export const RELOAD: Command = ['systemctl', 'daemon-reload']
+export const RESTART_AGENT: Command = ['systemctl', 'try-restart', UNIT]
 
 /** Runs a command to completion. A missing command has status 127, as in a shell. */
 export const runCommand: Run = async (command) => {
@@ -57,7 +59,7 @@ export async function must(run: Run, command: Command, next?: string): Promise<s
   throw new AgentError('failed', `${command.join(' ')} failed:\n${output || `status ${status}`}`, next ? { next } : {})
 }
 
-/** Runs a `systemctl stop`. A unit may be missing: an earlier version did not install it. @throws {AgentError} `failed` */
+/** Runs a `systemctl stop`. A unit may be missing. @throws {AgentError} `failed` */
 export async function stopUnits(run: Run, stop: Command): Promise<void> {
   const outcome = await run(stop)
   if (outcome.status !== NO_SUCH_UNIT) await must(async () => outcome, stop)
@@ -124,4 +126,19 @@ export async function lockInstallation(root: Root): Promise<Disposable> {
   mkdirSync(directory, { recursive: true, mode: 0o700 })
   const name = createHash('sha256').update(root.directory).digest('hex').slice(0, 16)
   return await lockFile(join(directory, name), 'another installation is in progress')
+}
+
+export function hasCommand(name: string): boolean {
+  return (process.env.PATH ?? '').split(delimiter).some((directory) => existsSync(join(directory, name)))
+}
+
+export function packageAdvice(missing: readonly string[], exists: (path: string) => boolean): string {
+  return exists('/usr/bin/apt')
+    ? `Run \`sudo apt install ${missing.join(' ')}\`.`
+    : 'Install them with your package manager (these are their names in Debian).'
+}
+
+/** The command that units run: the package's, or the one that `agent install` writes. */
+export function launcherOf(root: Root): string {
+  return isPackaged(root) ? PACKAGE_LAUNCHER : LAUNCHER
 }

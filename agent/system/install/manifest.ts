@@ -15,9 +15,8 @@ const FORMAT = 1
 /** Room for a dozen files, their directories, and a few files per registry. */
 const ENTRIES_MAX = 1_000
 
-/** What a change configures: the agent itself, one of its clients, the Podman that runs its containers, or the helper for volumes or the VPN. */
-export const PARTS = ['agent', 'nix', 'containers', 'dns', 'run', 'volumes', 'vpn'] as const
-export type Part = (typeof PARTS)[number]
+/** What a change configures: `agent` for the agent itself, or the name of one of the parts in parts.ts. */
+export type Part = string
 
 /** An original file. Its saved copy is named after its hash. */
 export type Before = { hash: string; mode: number; uid: number; gid: number }
@@ -73,6 +72,15 @@ export class Manifest {
         next: 'Restore it from a backup, or move it away and remove the installed files manually.',
       })
     }
+  }
+
+  /** @throws {AgentError} `failed` if a newer version has installed a part that is not among these */
+  requireKnown(parts: readonly Part[]): void {
+    const unknown = this.entries.find(({ part }) => part !== 'agent' && !parts.includes(part))?.part
+    if (unknown !== undefined)
+      throw new AgentError('failed', `a newer version of the agent has set up --${unknown} here`, {
+        next: `Use that version, or first remove the part with it: sudo agent uninstall --${unknown}`,
+      })
   }
 
   /** In creation order. */
@@ -177,9 +185,9 @@ export function parseManifest(raw: unknown): { entries: Entry[]; unfinished: Par
   if (format !== FORMAT) throw new Error(`its format is ${JSON.stringify(format)}, not ${FORMAT}`)
   if (!Array.isArray(entries) || entries.length > ENTRIES_MAX) throw new Error('it has no list of entries')
   const parsed = entries.map(parseEntry)
-  // Earlier versions had one flag for all parts.
+  // The first release wrote one flag for all parts.
   const named = isUnfinished === true ? parsed.map(({ part }) => part) : [unfinished].flat()
-  return { entries: parsed, unfinished: PARTS.filter((part) => named.includes(part)) }
+  return { entries: parsed, unfinished: [...new Set(named.filter(isPart))] }
 }
 
 function parseEntry(raw: unknown): Entry {
@@ -188,8 +196,8 @@ function parseEntry(raw: unknown): Entry {
   const isName = kind === 'user'
   if (isName ? !/^[a-z_][a-z0-9_-]{0,30}$/.test(path) : !isPlain(path))
     throw new Error(`${path} is not a valid path for an entry`)
-  if (!PARTS.includes(part as Part)) throw new Error(`${path} has the unknown part ${JSON.stringify(part)}`)
-  const common = { path, part: part as Part }
+  if (!isPart(part)) throw new Error(`${path} has the invalid part ${JSON.stringify(part)}`)
+  const common = { path, part }
   if (kind === 'directory' || kind === 'tree' || kind === 'user') return { kind, ...common }
   if (kind === 'link' && typeof target === 'string') return { kind, ...common, target }
   if (kind !== 'file' || (how !== 'whole' && how !== 'block')) throw new Error(`${path} is of an unknown kind`)
@@ -218,6 +226,10 @@ function record(raw: unknown): Record<string, unknown> {
 function whole(raw: unknown, max: number): number {
   if (typeof raw === 'number' && Number.isInteger(raw) && raw >= 0 && raw <= max) return raw
   throw new Error(`${JSON.stringify(raw)} is not a number from 0 to ${max}`)
+}
+
+function isPart(raw: unknown): raw is Part {
+  return typeof raw === 'string' && /^[a-z]+$/.test(raw)
 }
 
 function isHash(raw: unknown): raw is string {

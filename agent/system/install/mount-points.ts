@@ -8,9 +8,9 @@ import { join, normalize, relative } from 'node:path'
 import { linkTarget, O_PATH } from '../../linux/files/exact-path.ts'
 import { mountLines, unescapedPath } from '../../linux/files/mount-table.ts'
 import { isFixedByRoot } from '../../linux/files/shared-directory.ts'
+import { RUN_HOME } from '../../linux/run-user.ts'
 import type { Check } from '../../tools/api/schemas.ts'
 import { RESUME_SERVICE, SERVICE_STATE, STOP_SERVICE } from '../../tools/config/paths.ts'
-import { RUN_HOME } from '../systemd/podman-units.ts'
 
 /** The second covers mount units and ZFS, while the disk is in its place. */
 const TABLES = ['/etc/fstab', '/proc/self/mounts']

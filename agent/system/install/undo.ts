@@ -2,15 +2,17 @@
  * Undoes the changes in the manifest, newest first. Files edited since installation are kept and reported, and other programs' files lose only the
  * marked block. Every step can be interrupted and repeated. An edited mirror setting is kept under another name, which disables it.
  */
+
 import { rmdirSync, rmSync } from 'node:fs'
-import { CACHE_NIXOS_ORG } from '../../features/nix/keys.ts'
+import { MARKED_FILES } from '../systemd/client-marks.ts'
 import { withoutBlock } from './block.ts'
 import { isOthers } from './change.ts'
 import type { Entry, FileEntry, Manifest, Part } from './manifest.ts'
-import { HIDDEN_DAEMON_FILE, NIX_CONF } from './nix-daemon.ts'
 import { hashOf, type Root } from './root.ts'
 
 const LOOPBACK_PORT = /(127\.[\d.]+|localhost|\[::1\]):\d/
+
+export const MODIFIED = 'modified since installation'
 
 export type Undoing = {
   entry: Entry
@@ -24,7 +26,7 @@ export type Undoing = {
 
 /** Plans how to undo each entry. The caller handles users and directories. */
 export function planUndo(root: Root, manifest: Manifest, parts: readonly Part[], isPurge = false): Undoing[] {
-  const plan = manifest.entries
+  return manifest.entries
     .filter(({ part }) => parts.includes(part))
     .toReversed()
     .flatMap((entry): Undoing[] => {
@@ -38,26 +40,6 @@ export function planUndo(root: Root, manifest: Manifest, parts: readonly Part[],
         return [{ entry, action: 'keep', note: 'it now points elsewhere' }]
       return [{ entry, action: 'remove' }]
     })
-  return plan.map((one) =>
-    one.entry.path === HIDDEN_DAEMON_FILE &&
-    one.action !== 'gone' &&
-    !parts.includes('agent') &&
-    mayStillTrust(root, plan)
-      ? { entry: one.entry, action: 'keep', note: `${NIX_CONF} may still trust the agent` }
-      : one,
-  )
-}
-
-/** Whether Nix may trust the agent once the plan is carried out. Its key can have any name, and can be in an included file. */
-function mayStillTrust(root: Root, plan: readonly Undoing[]): boolean {
-  if (root.isExposed(NIX_CONF)) return true
-  const { action, after } = plan.find(({ entry }) => entry.path === NIX_CONF) ?? {}
-  const left = action === 'remove' ? '' : (after ?? root.read(NIX_CONF)?.toString('latin1') ?? '')
-  return left.split('\n').some((line) => {
-    const [name = '', , ...keys] = line.replace(/#.*/, '').trim().split(/\s+/)
-    if (/^!?include$/.test(name)) return true
-    return name.endsWith('-public-keys') && keys.some((key) => key !== CACHE_NIXOS_ORG)
-  })
 }
 
 function planFile(entry: FileEntry, root: Root, manifest: Manifest, isPurge: boolean): Undoing {
@@ -84,14 +66,13 @@ function planFile(entry: FileEntry, root: Root, manifest: Manifest, isPurge: boo
           after: rest,
           note: 'modified since installation: only the undernet block is removed',
         }
-  // A container engine would go on trusting a port that any user can now take.
-  if (entry.part === 'containers' && entry.how === 'whole' && LOOPBACK_PORT.test(before)) {
+  // The program would go on trusting a port that any user can now take.
+  if (Object.hasOwn(MARKED_FILES, entry.part) && entry.how === 'whole' && LOOPBACK_PORT.test(before)) {
     const savedAs = `${entry.path}.undernet-saved`
     return { ...revert(), savedAs, note: `your changes are saved in ${savedAs}` }
   }
-  if (isPurge && entry.before === null && (entry.part === 'agent' || entry.part === 'vpn'))
-    return { entry, action: 'remove', note: 'modified since installation' }
-  return { entry, action: 'keep', note: 'modified since installation' }
+  if (isPurge && entry.before === null && entry.part === 'agent') return { entry, action: 'remove', note: MODIFIED }
+  return { entry, action: 'keep', note: MODIFIED }
 }
 
 /** Kept files stay in the manifest, so that a later purge can remove them. */
@@ -133,4 +114,9 @@ function isRemoved(root: Root, path: string): boolean {
     if (['ENOTEMPTY', 'EEXIST', 'ENOTDIR', 'not-allowed'].includes(code ?? '')) return false
     throw error
   }
+}
+
+/** Whether the plan deals with a unit that this machine may be running. */
+export function undoesUnit(plan: readonly Undoing[], root: Root, path: string): boolean {
+  return root.isMachine && plan.some(({ entry, action }) => entry.path === path && action !== 'gone')
 }

@@ -7,10 +7,11 @@
 
 import { globSync } from 'node:fs'
 import { join } from 'node:path'
+import type { HttpAddress } from '../../base/loopback-names.ts'
 import { isRootsAlone } from '../../linux/files/shared-directory.ts'
 import type { Warning } from '../../tools/api/schemas.ts'
 import { PODMAN_CONF } from '../../tools/config/paths.ts'
-import { type HttpAddress, showHttp } from '../../tools/config/values.ts'
+import { showHttp } from '../../tools/config/values.ts'
 
 /** An address follows it. */
 export const MARK = '# undernet: systemd holds this address for the agent: '

@@ -7,11 +7,9 @@
 import { createSocket } from 'node:dgram'
 import { createServer, type Server } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
-import { pinnedHost, RESOLVER_PLACE } from '../../base/loopback-names.ts'
-import type { Config } from '../../features.ts'
+import { type HttpAddress, pinnedHost, RESOLVER_PLACE } from '../../base/loopback-names.ts'
 import { type BoundSocket, inodeOf, isBoundTo, type Protocol, socketsOf } from '../../linux/sockets/bound-sockets.ts'
 import { adoptUdp, needsGuard } from '../../linux/sockets/exclusive-ports.ts'
-import type { HttpAddress } from '../../tools/config/values.ts'
 
 /** Passed descriptors are numbered consecutively from here. */
 const FIRST_DESCRIPTOR = 3
@@ -20,7 +18,7 @@ const REFUSE_MS = 100
 
 type Environment = Record<string, string | undefined>
 type Held = BoundSocket & { fd: number }
-type Places = Pick<Config, 'http' | 'proxy' | 'dns'>
+type Places = Record<'http' | 'proxy' | 'dns', HttpAddress | undefined>
 
 export class HeldSockets implements Disposable {
   /** Whether the agent runs as a service, whose ports systemd should hold. */

@@ -21,14 +21,13 @@
  * Known gap: a user who can fill /run can make systemd release ports at its next reload, and a compromised agent can
  * shut these sockets down.
  */
+import { DEFAULT_ADDRESSES } from '../../base/loopback-names.ts'
 
-import { KEYS } from '../../features.ts'
 import { RUNTIME_MASK, SERVICE_CONFIG, STOP_SERVICE, UNIT_FILE } from '../../tools/config/paths.ts'
 import { MARK, MARKED_FILES } from './client-marks.ts'
-import { RESOLVER_UNIT } from './low-ports-unit.ts'
-import { IPV6_SOCKET_UNIT, SERVICE_NAME } from './unit.ts'
+import { IPV6_SOCKET_UNIT, RESOLVER_UNIT, SERVICE_NAME } from './unit.ts'
 
-const [HTTP, PROXY, DNS] = ['http', 'proxy', 'dns'].map((key) => String(KEYS.get(key)?.byDefault({}, '/')))
+const { http: HTTP, proxy: PROXY, dns: DNS } = DEFAULT_ADDRESSES
 
 /** Matches all units that hold a port, in `systemctl` commands. */
 export const SOCKET_UNITS = `${SERVICE_NAME}*.socket`

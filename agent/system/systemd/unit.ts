@@ -9,7 +9,7 @@
  * Known gap: with systemd 252, an intruder can have another program killed, by naming a main process whose pid is then
  * reused. A file system that is mounted after the start is not read-only for the service.
  */
-import { KEYS } from '../../features.ts'
+import type { Keys } from '../../tools/config/values.ts'
 
 /** Names the unit, the user, the group and the directories under /etc, /var/lib and /run. */
 export const SERVICE_NAME = 'undernet'
@@ -71,6 +71,8 @@ const NO_CAPABILITIES = [
 ]
 
 export type UnitOptions = {
+  /** Those with a `credential` can be set from /etc/credstore. */
+  keys: Keys
   /** The command before `start`, with absolute paths: a launcher, or Node with its flags and the bundle. */
   program: readonly string[]
   /** Arguments after `start`. */
@@ -95,7 +97,12 @@ export function serviceUnit(options: UnitOptions): string {
 }
 
 /** The unit as data, for other unit generators. */
-export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VERSION }: UnitOptions): UnitSections {
+export function unitSections({
+  keys,
+  program,
+  flags = [],
+  systemdVersion = SYSTEMD_VERSION,
+}: UnitOptions): UnitSections {
   return [
     {
       section: 'Unit',
@@ -123,7 +130,7 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
       section: 'Service',
       settings: [
         ...running(program, flags, systemdVersion),
-        ...directories(),
+        ...directories(keys),
         ...limits(),
         ...NO_CAPABILITIES,
         ...confinement({ hasNixKey: true }).filter(({ key }) => key !== 'KeyringMode' && key !== 'PrivateTmp'),
@@ -223,13 +230,13 @@ function running(program: readonly string[], flags: readonly string[], systemdVe
   ]
 }
 
-function directories(): Setting[] {
+function directories(keys: Keys): Setting[] {
   return [
     { key: 'StateDirectory', value: SERVICE_NAME },
     { key: 'StateDirectoryMode', value: '0700' },
     { key: 'RuntimeDirectory', value: SERVICE_NAME, comment: 'Contains the socket, which group members may use.' },
     { key: 'RuntimeDirectoryMode', value: '0750' },
-    ...[...KEYS.values()]
+    ...[...keys.values()]
       .flatMap(({ credential }) => credential ?? [])
       .map((name, nth) => ({
         key: 'LoadCredential',
@@ -325,3 +332,4 @@ export function quoted(word: string): string {
   const plain = word.replaceAll('%', '%%').replaceAll('$', '$$$$')
   return /^[\w@%+=:,./$-]+$/.test(plain) ? plain : `"${plain.replace(/["\\]/g, '\\$&').replaceAll('\n', '\\n')}"`
 }
+export const RESOLVER_UNIT = `${SERVICE_NAME}-resolver.socket`

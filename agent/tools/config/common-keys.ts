@@ -2,6 +2,7 @@
 
 import { hostname } from 'node:os'
 import type { LogLevel } from '../../base/log.ts'
+import { DEFAULT_ADDRESSES } from '../../base/loopback-names.ts'
 import { socketPath, stateDirectory } from './paths.ts'
 import { type KeyTable, loopback, oneOf, path, text, type ValuesOf } from './values.ts'
 
@@ -37,7 +38,7 @@ export const DAEMON_KEYS = {
   http: {
     field: 'http',
     kind: http,
-    byDefault: () => '127.0.0.1:7478',
+    byDefault: () => DEFAULT_ADDRESSES.http,
     help: 'loopback address of the HTTP server (Nix cache, image registry, service discovery, metrics), or off',
   },
   log_level: {

@@ -40,7 +40,12 @@ export type ConfigSources = {
   env?: Environment
   /** The file given with `--config`, which must exist. */
   file?: string | undefined
+  /** Set if the table has only some of the keys. Other keys are then not errors. */
+  isPartial?: boolean
 }
+
+/** `readConfig` for the table of all keys. */
+export type LoadConfig<Values> = (sources?: ConfigSources) => LoadedConfig<Values>
 
 /** Variables that are not keys. */
 const OTHER_VARIABLES = ['UNDERNET_CONFIG']
@@ -48,13 +53,13 @@ const OTHER_VARIABLES = ['UNDERNET_CONFIG']
 /** @throws {AgentError} `usage`, listing every error on its own line */
 export function readConfig<Table extends KeyTable>(
   keys: Table,
-  { flags = {}, env = process.env, file }: ConfigSources = {},
+  { flags = {}, env = process.env, file, isPartial = false }: ConfigSources = {},
 ): LoadedConfig<ValuesOf<Table>> {
   const named = file ?? (env.UNDERNET_CONFIG || undefined)
   const filePath = resolve(named ?? configFile(env))
   const table = readToml(filePath, named !== undefined)
   const names = Object.keys(keys)
-  const mistakes = [...unknownKeys(names, table ?? {}, filePath), ...unknownVariables(names, env)]
+  const mistakes = isPartial ? [] : [...unknownKeys(names, table ?? {}, filePath), ...unknownVariables(names, env)]
 
   const values: Record<string, unknown> = {}
   const entries: ConfigEntry[] = []
@@ -84,7 +89,7 @@ export function readConfig<Table extends KeyTable>(
     values: values as ValuesOf<Table>,
     entries,
     file: table === undefined ? undefined : filePath,
-    reload: () => readConfig(keys, { flags, env, file }),
+    reload: () => readConfig(keys, { flags, env, file, isPartial }),
   }
 }
 

@@ -18,8 +18,6 @@ export const SERVICE_SOCKET = '/run/undernet/agent.sock'
 /** systemd removes it when the service stops, unless an intruder has nested more directories in it than systemd may open. */
 export const SERVICE_RUNTIME = dirname(SERVICE_SOCKET)
 export const SERVICE_STATE = '/var/lib/undernet'
-/** Where the helper for volumes mounts them. */
-export const VOLUMES_MOUNTS = '/run/undernet-volumes'
 export const SOCKET_NAME = 'agent.sock'
 /** In the service's runtime directory: the list of its DNS zones. */
 export const ZONES_NAME = 'dns-zones'

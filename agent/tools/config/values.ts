@@ -2,12 +2,12 @@
  * The type of a configuration key, and parsers for common kinds of value. A parser takes a flag, a variable or a TOML value. On failure it
  * throws a plain Error whose message completes a sentence that starts with the key's name.
  */
-
 import { existsSync } from 'node:fs'
 import { isIPv6 } from 'node:net'
 import { homedir } from 'node:os'
 import { resolve } from 'node:path'
 import { reasonOf } from '../../base/error.ts'
+import type { HttpAddress } from '../../base/loopback-names.ts'
 import type { Environment } from './paths.ts'
 import { parseDuration, parseRate, parseSize } from './quantities.ts'
 
@@ -50,13 +50,6 @@ export type Key = {
 export type KeyTable = Readonly<Record<string, Key>>
 export type ValuesOf<Table extends KeyTable> = {
   -readonly [Name in keyof Table as Table[Name]['field']]: ReturnType<Table[Name]['kind']['read']>
-}
-
-export type HttpAddress = {
-  host: string
-  port: number
-  /** Descriptors of sockets that are bound to it already: see system/systemd/held-sockets.ts. `ipv6` is for the same TCP port on ::1. */
-  fds?: { tcp?: number; udp?: number; ipv6?: number; twin?: number }
 }
 
 export const PORT_MAX = 65_535
@@ -344,3 +337,6 @@ function showSize(bytes: number): string {
   const power = SIZE_UNITS.findLastIndex((_, at) => at === 0 || (bytes > 0 && bytes % 1_024 ** at === 0))
   return `${bytes / 1_024 ** power}${SIZE_UNITS[power]}`
 }
+
+/** The keys of all features, by name. */
+export type Keys = ReadonlyMap<string, Key>

@@ -3,9 +3,8 @@
  * `agent top`, the dashboard and the metrics show the result, and decide nothing themselves.
  */
 
-import { FAILURES } from '../../features/doctor/failures.ts'
-import type { Health, Trouble } from '../../features/status/schemas.ts'
 import type { Warning } from '../api/schemas.ts'
+import type { Health, Trouble } from './schemas.ts'
 
 /** Shown of one code in one network, since members decide how many there are. */
 const ALIKE_MAX = 10
@@ -70,3 +69,11 @@ function bounded(troubles: readonly Trouble[]): Trouble[] {
     }),
   )
 }
+export const FAILURES: ReadonlySet<string> = new Set([
+  'disk.full',
+  'network.failed',
+  'network.lost',
+  'membership.ended',
+  'membership.revoked',
+  'membership.fault',
+])

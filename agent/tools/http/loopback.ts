@@ -3,8 +3,8 @@
 import type { Socket } from 'node:net'
 import type { FastifyInstance } from 'fastify'
 import type { Log } from '../../base/log.ts'
+import type { HttpAddress } from '../../base/loopback-names.ts'
 import type { TakenPorts } from '../../linux/sockets/taken-ports.ts'
-import type { HttpAddress } from '../config/values.ts'
 import { callerFault, ownRules } from './caller.ts'
 import { type Http2Handler, HttpServer } from './server.ts'
 

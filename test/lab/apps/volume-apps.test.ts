@@ -2,7 +2,7 @@
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { DeployEvent } from '../../../agent/features/apps/schemas.ts'
-import type { VolumeSetEvent } from '../../../agent/features/apps/volumes/schemas.ts'
+import type { VolumeSetEvent } from '../../../agent/features/volumes/list-schemas.ts'
 import { instancesOf, whenInstances } from '../../cluster/apps/run-lab.ts'
 import { allSee, refuses, says } from '../../cluster/members.ts'
 import { until } from '../../support/agents.ts'

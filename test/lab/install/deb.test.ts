@@ -2,6 +2,7 @@
  * The Debian package: built twice it is the same, what is in it is what should be, and dpkg installs, upgrades, removes and purges it, into a directory
  * with an administration of its own and with the real scripts. What it does on machines that run is test/soak/machines.ts.
  */
+
 import { execFileSync, spawnSync } from 'node:child_process'
 import {
   appendFileSync,
@@ -19,13 +20,13 @@ import { basename, dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { VERSION } from '../../../agent/base/version.ts'
+import { KEYS } from '../../../agent/features.ts'
 import { commentedConfig } from '../../../agent/system/install/commented-config.ts'
 import { LAUNCHER } from '../../../agent/system/install/layout.ts'
 import { socketUnits } from '../../../agent/system/systemd/socket-unit.ts'
 import { serviceUnit } from '../../../agent/system/systemd/unit.ts'
 import { tarballOf } from '../../../nix/tarball.ts'
-import type { Outcome } from '../../support/agents.ts'
-import { run } from '../../support/agents.ts'
+import { type Outcome, run } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'
 import { exchangeFile } from '../installed.ts'
 
@@ -84,9 +85,11 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
 
   it('has the unit, the configuration and sums that are true of its files', () => {
     const text = (path: string) => readFileSync(at('unpacked', path), 'utf8')
-    expect(text('usr/lib/systemd/system/undernet.service')).toBe(serviceUnit({ program: ['/usr/bin/agent'] }))
+    expect(text('usr/lib/systemd/system/undernet.service')).toBe(
+      serviceUnit({ keys: KEYS, program: ['/usr/bin/agent'] }),
+    )
     for (const [name, unit] of Object.entries(socketUnits())) expect(text(`usr/lib/systemd/system/${name}`)).toBe(unit)
-    expect(text('etc/undernet/agent.toml')).toBe(commentedConfig())
+    expect(text('etc/undernet/agent.toml')).toBe(commentedConfig(KEYS))
     const sums = spawnSync('md5sum', ['--check', '--quiet', 'DEBIAN/md5sums'], { cwd: at('unpacked') })
     expect([sums.status, String(sums.stderr)]).toEqual([0, ''])
     expect(text('usr/share/doc/undernet/copyright')).toMatch(/^Node\.js .* \(MIT\)$/m)
@@ -192,7 +195,7 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
     appendFileSync(config, 'quota = "1GiB"\n')
 
     await system.dpkg('-i', newer)
-    expect(readFileSync(config, 'utf8')).toBe(`${commentedConfig()}quota = "1GiB"\n`)
+    expect(readFileSync(config, 'utf8')).toBe(`${commentedConfig(KEYS)}quota = "1GiB"\n`)
     expect(readFileSync(key, 'utf8')).toBe('secret')
 
     // Who disabled the service does not find it enabled by the next version.

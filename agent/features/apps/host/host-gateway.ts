@@ -8,7 +8,7 @@
 import { networkInterfaces } from 'node:os'
 import { type App, HOST_GATEWAY } from '../../../../protocols/run/app.ts'
 import { AgentError } from '../../../base/error.ts'
-import { PASTA_ADDRESS } from '../../../system/systemd/podman-units.ts'
+import { PASTA_ADDRESS } from '../install/podman-units.ts'
 import type { Podman } from '../podman/podman.ts'
 
 const LOOPBACK = '127.0.0.1'

@@ -7,8 +7,9 @@
  */
 import { withTimeout } from '../../../base/abort.ts'
 import { AgentError } from '../../../base/error.ts'
-import { PODMAN_SOCKET, PODMAN_UNIT, RUN_USER } from '../../../system/systemd/podman-units.ts'
+import { RUN_USER } from '../../../linux/run-user.ts'
 import type { Warning } from '../../../tools/api/schemas.ts'
+import { PODMAN_SOCKET, PODMAN_UNIT } from '../install/podman-units.ts'
 import { type Container, removeContainer } from '../podman/containers.ts'
 import type { Podman } from '../podman/podman.ts'
 

@@ -4,8 +4,8 @@ import { name } from '../../../../protocols/run/app.ts'
 import { networkFor } from '../../../tools/api/caller.ts'
 import { type Route, route } from '../../../tools/api/route.ts'
 import { roomFor } from '../../volumes/api.ts'
+import { network, node, setEvent, setRequest, volumeList } from '../../volumes/list-schemas.ts'
 import type { VolumeRequests } from './requests.ts'
-import { network, node, setEvent, setRequest, volumeList } from './schemas.ts'
 
 export function volumeRoutes(api: VolumeRequests): Route[] {
   return [

@@ -4,11 +4,11 @@ import { AgentError, reasonOf } from '../../../base/error.ts'
 import { lapseOf } from '../../../engine/networks/lapse.ts'
 import { memberNamed } from '../../../engine/networks/member-named.ts'
 import type { VolumeSites } from '../../volumes/feature.ts'
+import type { VolumeList, VolumeSetEvent, VolumeSetRequest } from '../../volumes/list-schemas.ts'
 import type { Work } from '../../volumes/peers.ts'
 import type { Site } from '../deploy.ts'
 import { mayHostAny } from '../hosts.ts'
 import type { RunRequests } from '../requests.ts'
-import type { VolumeList, VolumeSetEvent, VolumeSetRequest } from './schemas.ts'
 
 const LIST_MS_MAX = 15_000
 /** Deleting a volume takes as long as deleting its files. */

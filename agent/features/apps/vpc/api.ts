@@ -1,9 +1,9 @@
 /** The local API for VPCs, and for forwarding to ports that are not offered. */
 import { z } from 'zod'
 import { type Route, route } from '../../../tools/api/route.ts'
-import { forwardEvent } from '../../services/schemas.ts'
+import { forwardEvent, portForward } from '../../services/schemas.ts'
 import type { VpcRequests } from './requests.ts'
-import { createRequest, named, network, portForward, vpcList, vpcView } from './schemas.ts'
+import { createRequest, named, network, vpcList, vpcView } from './schemas.ts'
 
 export function vpcRoutes(api: VpcRequests): Route[] {
   return [

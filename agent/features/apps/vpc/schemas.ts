@@ -1,7 +1,6 @@
 /** Requests and replies of the local API for VPCs, and for forwarding to ports that are not offered. */
 import { z } from 'zod'
 import { name } from '../../../../protocols/run/app.ts'
-import { forwardRequest } from '../../services/schemas.ts'
 
 export const network = z.string().max(128).optional()
 export const named = z.strictObject({ name, network })
@@ -31,14 +30,6 @@ export const vpcView = z.object({
 })
 export const vpcList = z.object({ vpcs: z.array(vpcView) })
 
-export const portForward = forwardRequest.pick({ host: true, port: true, webHosts: true }).extend({
-  ref: z.string().max(128),
-  network,
-  /** The port in the container. */
-  target: z.int().min(1).max(65_535),
-})
-
 export type CreateRequest = z.infer<typeof createRequest>
 export type VpcView = z.infer<typeof vpcView>
 export type VpcList = z.infer<typeof vpcList>
-export type PortForward = z.infer<typeof portForward>

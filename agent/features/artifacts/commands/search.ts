@@ -2,11 +2,11 @@
 
 import { printable, shellWord } from '../../../base/printable.ts'
 import { type CommandLine, IN_NETWORK } from '../../../tools/cli/command-line.ts'
+import { defaultNetwork } from '../../../tools/cli/default-network.ts'
 import { count, showShortDuration, showSize } from '../../../tools/cli/measures.ts'
 import { peerName } from '../../../tools/cli/peer-name.ts'
 import { fields, table } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
-import { defaultNetwork } from '../../network-admin/commands/network-named.ts'
 import { imageTable } from '../../oci/commands/image.ts'
 import type { ArtifactDetail, ArtifactView, FetchedArtifact, SearchResult } from '../schemas.ts'
 import { isStrangers, UNKNOWN_STRANGER } from '../strangers.ts'

@@ -5,9 +5,9 @@ import { resolve } from 'node:path'
 import { AgentError } from '../../../base/error.ts'
 import { printable, shellWord } from '../../../base/printable.ts'
 import { prepareServiceState, trustedOwners } from '../../../engine/state/owner.ts'
-import { loadConfig } from '../../../features.ts'
 import { isFixedByRoot } from '../../../linux/files/shared-directory.ts'
 import { workOnState } from '../../../system/helpers/state/state-work.ts'
+import type { EndedTokens } from '../../../system/helpers/state/tokens.ts'
 import { runCommand } from '../../../system/install/machine.ts'
 import { removeTrees } from '../../../system/install/mounts.ts'
 import { holdService } from '../../../system/systemd/service-hold.ts'
@@ -16,6 +16,8 @@ import type { CommandLine } from '../../../tools/cli/command-line.ts'
 import { count, showSize } from '../../../tools/cli/measures.ts'
 import { knownPassphrases, PASSPHRASE_FILE } from '../../../tools/cli/passphrase.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
+import type { DaemonConfig } from '../../../tools/config/common-keys.ts'
+import type { LoadConfig } from '../../../tools/config/config.ts'
 import {
   configFile,
   hasService,
@@ -25,7 +27,6 @@ import {
   STOP_SERVICE,
   startService,
 } from '../../../tools/config/paths.ts'
-import type { EndedTokens } from '../tokens.ts'
 
 /** Enough to list 300,000 blobs. */
 const DIRECTORY_BYTES_USUAL = 32 * 1024 * 1024
@@ -38,7 +39,7 @@ const FORGOTTEN = [
 
 type Options = { state?: string; replace?: boolean; beforeUpgrade?: boolean; passphraseFile?: string }
 
-export function addRestore(line: CommandLine): void {
+export function addRestore(line: CommandLine, { loadConfig }: { loadConfig: LoadConfig<DaemonConfig> }): void {
   const command = line
     .command({
       usage: 'restore [file]',

@@ -5,6 +5,7 @@ import { AgentError } from '../../../base/error.ts'
 import { printable } from '../../../base/printable.ts'
 import type { CommandLine, Session } from '../../../tools/cli/command-line.ts'
 import { table } from '../../../tools/cli/table.ts'
+import type { LoadConfig } from '../../../tools/config/config.ts'
 import { filesEnvironment } from '../../../tools/config/paths.ts'
 import type { ConfigView, ReloadResult } from '../schemas.ts'
 
@@ -14,7 +15,9 @@ const VALUE_WIDTH = 40
 /** Of the cells that each item of a list repeats, or a small reply could fill the memory. */
 const REPEATED_LENGTH_MAX = 256
 
-export function addConfig(line: CommandLine): void {
+type Settings = { loadConfig: LoadConfig<unknown> }
+
+export function addConfig(line: CommandLine, { loadConfig }: Settings): void {
   const parent = line.command({
     usage: 'config',
     summary: 'show or reload the configuration',
@@ -34,7 +37,7 @@ export function addConfig(line: CommandLine): void {
   })
   line.asks(show, async (session) => {
     const { terminal, isJson } = session
-    const view = await configView(session)
+    const view = await configView(session, loadConfig)
     if (isJson) return terminal.json(view)
     const rows = view.entries.flatMap(({ key, value, origin, source }) => {
       const [shownKey = '', from = ''] = [key, origin === 'default' ? 'default' : source].map((text) =>
@@ -75,12 +78,11 @@ function addReload(line: CommandLine, parent: Command): void {
   })
 }
 
-async function configView({ client, terminal }: Session): Promise<ConfigView> {
+async function configView({ client, terminal }: Session, loadConfig: Settings['loadConfig']): Promise<ConfigView> {
   try {
     return await client.get<ConfigView>('config')
   } catch (error) {
     if (client.isRemote || !(error instanceof AgentError && error.code === 'not-running')) throw error
-    const { loadConfig } = await import('../../../features.ts')
     const { entries, file } = loadConfig({ env: filesEnvironment(process.env) })
     terminal.note('No agent is running; it would start with:', '')
     return { file: file ?? null, entries: [...entries] }

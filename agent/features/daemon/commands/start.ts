@@ -2,18 +2,25 @@
  * `agent start`: runs the agent in the foreground, with a flag for each configuration key. The daemon's code is loaded only after the
  * configuration has been validated.
  */
+
 import type { Command } from 'commander'
 import { AgentError } from '../../../base/error.ts'
-import { KEYS, loadConfig } from '../../../features.ts'
 import { isFixedByRoot } from '../../../linux/files/shared-directory.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
-import type { LoadedConfig } from '../../../tools/config/config.ts'
+import type { DaemonConfig } from '../../../tools/config/common-keys.ts'
+import type { LoadConfig, LoadedConfig } from '../../../tools/config/config.ts'
 import { hasService, isService, SERVICE_CONFIG, SERVICE_STATE } from '../../../tools/config/paths.ts'
-import type { Key } from '../../../tools/config/values.ts'
+import type { Key, Keys } from '../../../tools/config/values.ts'
+import type { StartNode } from '../run.ts'
 
 type Flags = Record<string, string | boolean | string[] | undefined>
 
-export function addStart(line: CommandLine): void {
+type Daemon<Config> = { KEYS: Keys; loadConfig: LoadConfig<Config>; loadNode: () => Promise<StartNode<Config>> }
+
+export function addStart<Config extends DaemonConfig>(
+  line: CommandLine,
+  { KEYS, loadConfig, loadNode }: Daemon<Config>,
+): void {
   const command = line.command({
     usage: 'start',
     summary: 'run the agent in the foreground',
@@ -38,8 +45,8 @@ export function addStart(line: CommandLine): void {
       const config = loadConfig({ flags, file: file as string | undefined })
       refuseSecondNode(config)
       refuseMovedState(config.values.state)
-      const { runAgent } = await import('../run.ts')
-      line.endWith(await runAgent(config, sockets))
+      const [{ runAgent }, startNode] = await Promise.all([import('../run.ts'), loadNode()])
+      line.endWith(await runAgent(startNode, config, sockets))
     } catch (error) {
       await sockets.refuseAll()
       throw error

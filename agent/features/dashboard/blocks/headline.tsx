@@ -1,7 +1,7 @@
 /** One sentence and one colour: that all is well, or the worst trouble with its button. The agent decides which; the tab's title says the same. */
 import { useEffect } from 'preact/hooks'
 import { count } from '../../../tools/cli/measures.ts'
-import type { Health, Trouble } from '../../status/schemas.ts'
+import type { Health, Trouble } from '../../../tools/health/schemas.ts'
 import { showDialog } from '../page/actions.tsx'
 import { isReadOnly } from '../page/api.tsx'
 import { isOffline, useLive } from '../page/live.tsx'

@@ -15,8 +15,8 @@ import { hasMoreValues } from '../../../base/parse-json.ts'
 import { escapeUnprintable, printableJson } from '../../../base/printable.ts'
 import { writeTar } from '../../../base/tar.ts'
 import { VERSION } from '../../../base/version.ts'
-import { loadConfig } from '../../../features.ts'
 import { errorAt, holdNewPath } from '../../../linux/files/held-path.ts'
+import type { Setup } from '../../../system/install/parts.ts'
 import type { Client } from '../../../tools/api/client.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
 import { filesEnvironment } from '../../../tools/config/paths.ts'
@@ -24,6 +24,7 @@ import type { ConfigView } from '../../daemon/schemas.ts'
 import type { AuditEntry } from '../../network-admin/audit/schemas.ts'
 import type { MemberList } from '../../network-admin/schemas.ts'
 import type { Status } from '../../status/schemas.ts'
+import type { Config } from './checks.ts'
 import { allChecks } from './doctor.ts'
 import { type Machine, thisMachine } from './machine.ts'
 import { configuredNames, type Named, Redaction } from './redaction.ts'
@@ -44,7 +45,7 @@ type Gathered = Record<'machine' | 'status' | 'doctor' | 'config', object> & {
   named: Named[]
 }
 
-export function addBugreport(line: CommandLine): void {
+export function addBugreport(line: CommandLine, setup: Setup<Config>): void {
   const command = line
     .command({
       usage: 'bugreport [file]',
@@ -62,7 +63,7 @@ export function addBugreport(line: CommandLine): void {
     async ({ client, terminal, isJson }, { withNames = false }, named) => {
       const now = new Date()
       const file = named ?? `undernet-report-${now.toISOString().slice(0, 10)}.tar.gz`
-      const parts = await gather(client, withNames)
+      const parts = await gather(client, setup, withNames)
       await write(await create(file), parts, now.getTime())
       const names = parts.map(({ name }) => name)
       if (isJson) return terminal.json({ file, parts: names })
@@ -72,14 +73,14 @@ export function addBugreport(line: CommandLine): void {
   )
 }
 
-async function gather(client: Client, withNames: boolean): Promise<Part[]> {
+async function gather(client: Client, setup: Setup<Config>, withNames: boolean): Promise<Part[]> {
   const described = async (status: Status | { error: string }) => ({ status, named: await namesIn(client, status) })
   // A status whose names cannot be read cannot be redacted either.
   const { status, named } = await client
     .get<Status>('status')
     .then(described)
     .catch((error: unknown) => described(saying(error)))
-  const config = await client.get<ConfigView>('config').catch(localConfig)
+  const config = await client.get<ConfigView>('config').catch(() => localConfig(setup))
   const metrics = await client
     .get<{ text: string }>('metrics')
     .then(({ text }) => text.trimEnd())
@@ -87,7 +88,7 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
   const own = {
     machine: await aboutMachine(),
     log: await logText(thisMachine),
-    doctor: await allChecks({ client }).catch(saying),
+    doctor: await allChecks({ client }, setup).catch(saying),
   }
   try {
     const said = { status, config, metrics, named }
@@ -97,10 +98,7 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
     return redacted({ ...own, ...said }, withNames)
   } catch (error) {
     // A compromised agent must not keep this command's own findings from being written.
-    return redacted(
-      { ...own, ...(await described(saying(error))), config: await localConfig(), metrics: '' },
-      withNames,
-    )
+    return redacted({ ...own, ...(await described(saying(error))), config: localConfig(setup), metrics: '' }, withNames)
   }
 }
 
@@ -128,7 +126,7 @@ function saying(error: unknown): { error: string } {
   return { error: reasonOf(error) }
 }
 
-async function localConfig(): Promise<object> {
+function localConfig({ loadConfig }: Setup): object {
   try {
     const { file, entries } = loadConfig({ env: filesEnvironment(process.env) })
     return { file, entries }

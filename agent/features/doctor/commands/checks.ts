@@ -3,20 +3,26 @@
 import { existsSync, lstatSync, readdirSync, statSync } from 'node:fs'
 import { createServer } from 'node:net'
 import { AgentError, reasonOf } from '../../../base/error.ts'
-import type { Config } from '../../../features.ts'
-import { loadConfig } from '../../../features.ts'
+import type { MeshConfig } from '../../../engine/mesh/keys.ts'
 import { holderOf } from '../../../linux/sockets/bound-sockets.ts'
 import { skipsBindChecks } from '../../../linux/sockets/exclusive-ports.ts'
 import { workOnState } from '../../../system/helpers/state/state-work.ts'
 import { isHeld } from '../../../system/install/ports.ts'
 import { SOCKET_UNITS } from '../../../system/systemd/socket-unit.ts'
 import type { Check } from '../../../tools/api/schemas.ts'
-import type { LoadedConfig } from '../../../tools/config/config.ts'
+import type { DaemonConfig } from '../../../tools/config/common-keys.ts'
+import type { LoadConfig, LoadedConfig } from '../../../tools/config/config.ts'
 import { filesEnvironment, SERVICE_CONFIG } from '../../../tools/config/paths.ts'
 import { seemsToHaveToken } from '../../../tools/config/url-token.ts'
+import type { NixConfig } from '../../nix/keys.ts'
+import type { OciConfig } from '../../oci/keys.ts'
+import type { NamesConfig } from '../../services/names/keys.ts'
 import { thisMachine } from './machine.ts'
 
-export function checkConfig(): { checks: Check[]; config?: LoadedConfig<Config> } {
+/** The keys that are checked. */
+export type Config = DaemonConfig & MeshConfig & NamesConfig & NixConfig & OciConfig
+
+export function checkConfig(loadConfig: LoadConfig<Config>): { checks: Check[]; config?: LoadedConfig<Config> } {
   const name = 'configuration'
   try {
     const config = loadConfig({ env: filesEnvironment(process.env) })

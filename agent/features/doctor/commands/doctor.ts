@@ -4,6 +4,7 @@ import { AgentError, reasonOf } from '../../../base/error.ts'
 import { printable } from '../../../base/printable.ts'
 import { checkMountPoints } from '../../../system/install/mount-points.ts'
 import { checkInstallation } from '../../../system/install/outdated.ts'
+import { partsOf, type Setup } from '../../../system/install/parts.ts'
 import { Root } from '../../../system/install/root.ts'
 import type { Check } from '../../../tools/api/schemas.ts'
 import type { CommandLine, Session } from '../../../tools/cli/command-line.ts'
@@ -12,7 +13,15 @@ import { validated } from '../../../tools/cli/reply-form.ts'
 import { columnWidth, wrap } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
 import type { DoctorResult } from '../schemas.ts'
-import { checkConfig, checkKernel, checkPorts, checkRunDirectory, checkSilence, checkState } from './checks.ts'
+import {
+  type Config,
+  checkConfig,
+  checkKernel,
+  checkPorts,
+  checkRunDirectory,
+  checkSilence,
+  checkState,
+} from './checks.ts'
 import { type Machine, thisMachine } from './machine.ts'
 import {
   checkAddresses,
@@ -30,7 +39,7 @@ const REPLY_LENGTH_MAX = 256 * 1024
 const SHOWN = { nameWidthMax: 32, roomMin: 20, textLengthMax: 8 * 1024 }
 const MARKS = { ok: ['green', '✓'], optional: ['dim', '-'], warning: ['yellow', '!'], failed: ['red', '✗'] } as const
 
-export function addDoctor(line: CommandLine): void {
+export function addDoctor(line: CommandLine, setup: Setup<Config>): void {
   const command = line.command({
     usage: 'doctor',
     summary: 'diagnose problems and suggest fixes',
@@ -43,25 +52,29 @@ export function addDoctor(line: CommandLine): void {
   })
   line.asks(command, async (session) => {
     const { client, terminal, isJson } = session
-    const checks = client.isRemote ? await reportedChecks(client) : await allChecks(session)
+    const checks = client.isRemote ? await reportedChecks(client) : await allChecks(session, setup)
     if (isJson) terminal.json({ checks })
     else for (const text of doctorScreen(checks, terminal)) terminal.print(text)
     if (checks.some(({ state }) => state === 'failed')) line.endWith(1)
   })
 }
 
-/** Also used by `agent bugreport`. The agent's way to root comes last, where its findings cannot scroll that away. */
-export async function allChecks({ client }: Pick<Session, 'client'>, machine = thisMachine): Promise<Check[]> {
-  return [...(await ordinaryChecks(client, machine)), ...checkMountPoints()]
+/** Also used by `agent bugreport`. Unsafe mount points come last, so that a compromised agent cannot push them off the screen. */
+export async function allChecks(
+  { client }: Pick<Session, 'client'>,
+  setup: Setup<Config>,
+  machine = thisMachine,
+): Promise<Check[]> {
+  return [...(await ordinaryChecks(client, setup, machine)), ...checkMountPoints()]
 }
 
-async function ordinaryChecks(client: Session['client'], machine: Machine): Promise<Check[]> {
+async function ordinaryChecks(client: Session['client'], setup: Setup<Config>, machine: Machine): Promise<Check[]> {
   const running = await reportedChecks(client).catch((error: unknown) => {
     if (error instanceof AgentError) return error
     throw error
   })
-  const { checks, config } = checkConfig()
-  checks.push(...checkInstallation(new Root(), (path) => machine.read(path)), ...checkRunDirectory())
+  const { checks, config } = checkConfig(setup.loadConfig)
+  checks.push(...checkInstallation(partsOf(setup), new Root(), (path) => machine.read(path)), ...checkRunDirectory())
   checks.push(...(await checkAddresses(new Root(), machine)), ...checkGlobalDns(machine), ...(await checkKernel()))
   checks.push(...(await checkExposure(new Root(), machine)))
   const isNew = ({ id }: Check) => !checks.some((one) => one.id === id)

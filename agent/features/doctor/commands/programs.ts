@@ -4,12 +4,20 @@
  */
 
 import { DNS_FILTER_PLACE } from '../../../base/loopback-names.ts'
-import { checkDaemonUsers } from '../../../system/install/nix-daemon.ts'
 import { isHeld, placesOf } from '../../../system/install/ports.ts'
 import type { Root } from '../../../system/install/root.ts'
-import { dnsConfOf, nixConfOf, ociConfOf, serviceConfig } from '../../../system/install/said.ts'
+import { serviceConfig } from '../../../system/install/service-config.ts'
 import { marksIn, staleWarning } from '../../../system/systemd/client-marks.ts'
-import { DNS_FILTER_ADDRESS } from '../../../system/systemd/dns-filter-unit.ts'
+import { listsAddress, SOCKET_UNITS } from '../../../system/systemd/socket-unit.ts'
+import type { Client } from '../../../tools/api/client.ts'
+import type { Check } from '../../../tools/api/schemas.ts'
+import { InvalidReplyError } from '../../../tools/cli/reply-form.ts'
+import { HOLD_FIRST_PORT, hasService } from '../../../tools/config/paths.ts'
+import { showHttp } from '../../../tools/config/values.ts'
+import { checkDaemonUsers } from '../../nix/install/nix-daemon.ts'
+import { nixConfOf } from '../../nix/install/settings.ts'
+import { ociConfOf } from '../../oci/install/settings.ts'
+import { DNS_FILTER_ADDRESS } from '../../services/names/install/dns-filter-unit.ts'
 import {
   DNS_UNIT,
   DNSMASQ_CONF,
@@ -18,13 +26,8 @@ import {
   RESOLVED_CONF,
   RESOLVED_DIRECTORY,
   WITHOUT_RESOLVED,
-} from '../../../system/systemd/dns-unit.ts'
-import { listsAddress, SOCKET_UNITS } from '../../../system/systemd/socket-unit.ts'
-import type { Client } from '../../../tools/api/client.ts'
-import type { Check } from '../../../tools/api/schemas.ts'
-import { InvalidReplyError } from '../../../tools/cli/reply-form.ts'
-import { HOLD_FIRST_PORT, hasService } from '../../../tools/config/paths.ts'
-import { showHttp } from '../../../tools/config/values.ts'
+} from '../../services/names/install/dns-unit.ts'
+import { dnsConfOf } from '../../services/names/install/settings.ts'
 import type { DnsConfView } from '../../services/names/schemas.ts'
 import type { Machine } from './machine.ts'
 
@@ -159,7 +162,7 @@ export async function checkAddresses(root: Root, machine: Machine): Promise<Chec
   const marks = marksIn(root.directory, (file) => machine.read(file))
   if (marks.length === 0) return []
   // Another check reports an invalid configuration.
-  const config = await serviceConfig(root).catch(() => undefined)
+  const config = await Promise.try(() => serviceConfig(root, {})).catch(() => undefined)
   const units = (await machine.run('systemctl', ['show', '--property=ActiveState,Listen', SOCKET_UNITS])) ?? ''
   return marks.flatMap((mark): Check[] => {
     const { part, address, where } = mark

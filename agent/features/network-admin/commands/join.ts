@@ -6,11 +6,11 @@ import { printable } from '../../../base/printable.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
 import { readText } from '../../../tools/cli/text-input.ts'
-import { addShareStoreOptions, offerStore, type ShareStoreOptions } from '../../nix/commands/share.ts'
 import { pastedTokens } from '../pasted-tokens.ts'
 import type { JoinResult, NetworkDetail, NetworkList } from '../schemas.ts'
 import { readName } from './labels.ts'
 import { furtherNetworkNotice } from './network-named.ts'
+import { addShareStoreOptions, offerStore, type ShareStoreOptions } from './share-store.ts'
 
 /** Leaves room for comments, or for a token that was sent by mail. */
 const FILE_BYTES_MAX = 64 * 1024

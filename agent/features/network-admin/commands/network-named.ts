@@ -3,6 +3,7 @@ import { NAME_PATTERN } from '../../../../protocols/membership/words.ts'
 import { AgentError } from '../../../base/error.ts'
 import { printable } from '../../../base/printable.ts'
 import type { Client } from '../../../tools/api/client.ts'
+import { defaultNetwork } from '../../../tools/cli/default-network.ts'
 import { matching, validated } from '../../../tools/cli/reply-form.ts'
 import type { MemberDetail, NetworkDetail, NetworkList } from '../schemas.ts'
 
@@ -26,12 +27,6 @@ async function lookUp(client: Client, name: string | undefined): Promise<Network
   throw new AgentError('usage', `this machine is in ${networks.length} networks`, {
     next: `Specify one: ${networks.map((one) => one.name).join(', ')}.`,
   })
-}
-
-/** The network that a name without one means. */
-export async function defaultNetwork(client: Client): Promise<string | undefined> {
-  const { networks } = await client.get<NetworkList>('networks')
-  return networks.find(({ isDefault }) => isDefault)?.name
 }
 
 /** The network in which to look up members, each written `tv` or `tv.work`, and their names there. @throws {AgentError} `usage` */

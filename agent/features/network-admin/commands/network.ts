@@ -4,23 +4,18 @@ import { printable } from '../../../base/printable.ts'
 import type { Warning } from '../../../tools/api/schemas.ts'
 import { agreed } from '../../../tools/cli/agreement.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
+import { defaultNetwork } from '../../../tools/cli/default-network.ts'
 import { count } from '../../../tools/cli/measures.ts'
 import { fields, table } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
-import { addShare, addShareStoreOptions, offerStore, type ShareStoreOptions } from '../../nix/commands/share.ts'
 import type { NetworkDetail, NetworkList, NetworkView } from '../schemas.ts'
 import { delegationFields, delegationText } from './delegation.ts'
 import { invitationTable, inviteFirst } from './invite.ts'
 import { labelsText, readName } from './labels.ts'
 import { endingOf, endingText, renewalText } from './lifetime.ts'
-import {
-  defaultAmongSeveral,
-  defaultNetwork,
-  furtherNetworkNotice,
-  networkNamed,
-  networkPath,
-} from './network-named.ts'
+import { defaultAmongSeveral, furtherNetworkNotice, networkNamed, networkPath } from './network-named.ts'
 import { addRootKey } from './root-key.ts'
+import { addShare, addShareStoreOptions, offerStore, type ShareStoreOptions } from './share-store.ts'
 
 /** Enough of a network id to refer to it. */
 const ID_LENGTH = 12

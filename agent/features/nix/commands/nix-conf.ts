@@ -1,8 +1,8 @@
 /** `agent nix-conf`: prints the nix.conf settings for using this agent. */
 
 import { printable } from '../../../base/printable.ts'
-import { nixConfOf } from '../../../system/install/said.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
+import { nixConfOf } from '../install/settings.ts'
 
 export function addNixConf(line: CommandLine): void {
   const command = line.command({

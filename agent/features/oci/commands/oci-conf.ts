@@ -2,8 +2,8 @@
 
 import { AgentError } from '../../../base/error.ts'
 import { printable } from '../../../base/printable.ts'
-import { ociConfOf } from '../../../system/install/said.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
+import { ociConfOf } from '../install/settings.ts'
 
 const PROGRAMS = ['containerd', 'podman', 'docker'] as const
 

@@ -7,12 +7,12 @@ import { Interrupted } from '../../../tools/cli/interruption.ts'
 import { readCount, showMs, showShortDuration, showSize } from '../../../tools/cli/measures.ts'
 import { table } from '../../../tools/cli/table.ts'
 import type { Terminal } from '../../../tools/cli/terminal.ts'
-import type { PortForward } from '../../apps/vpc/schemas.ts'
 import type {
   ConnectionList,
   ConnectionView,
   ForwardEvent,
   ForwardRequest,
+  PortForward,
   ServiceDetail,
   TraceResult,
 } from '../schemas.ts'

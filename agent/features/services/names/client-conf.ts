@@ -1,7 +1,7 @@
 /** Settings that point systemd-resolved and dnsmasq at the agent. Pure, so the command line can build them itself rather than trust the agent's. */
 
-import { DNSMASQ_CONF, MANUAL_DNS, MANUAL_DNS_FILE, manualDnsUnit } from '../../../system/systemd/dns-unit.ts'
-import type { HttpAddress } from '../../../tools/config/values.ts'
+import type { HttpAddress } from '../../../base/loopback-names.ts'
+import { DNSMASQ_CONF, MANUAL_DNS, MANUAL_DNS_FILE, manualDnsUnit } from './install/dns-unit.ts'
 import type { DnsConfView } from './schemas.ts'
 
 /** `reverse` is the reverse DNS zone of the service addresses; null until there are any. */

@@ -3,9 +3,9 @@
 import { AgentError } from '../../../base/error.ts'
 import { DNS_FILTER_PLACE, FIRST_UNPRIVILEGED_PORT } from '../../../base/loopback-names.ts'
 import { printable } from '../../../base/printable.ts'
-import { dnsConfOf } from '../../../system/install/said.ts'
 import type { CommandLine } from '../../../tools/cli/command-line.ts'
 import { table } from '../../../tools/cli/table.ts'
+import { dnsConfOf } from './install/settings.ts'
 import type { NameList } from './schemas.ts'
 
 const SHARED_PORT =

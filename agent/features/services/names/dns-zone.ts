@@ -19,10 +19,10 @@ import {
   TTL_SECONDS_MAX,
   writeReply,
 } from '../../../tools/dns/message.ts'
+import type { Responder } from '../../../tools/dns/server.ts'
 import { domainOf, networkOf, normalName, serviceName } from '../internal-names.ts'
 import { isUsable, type Resolved, type ServiceNames } from '../services.ts'
 import type { Destinations } from './destination.ts'
-import type { Responder } from './dns-server.ts'
 import type { Held } from './name-listeners.ts'
 
 /** Instances come and go. */

@@ -1,4 +1,5 @@
 /** Configuration keys for reaching services by name: the proxy and the DNS server. */
+import { DEFAULT_ADDRESSES } from '../../../base/loopback-names.ts'
 import {
   isWord,
   type KeyTable,
@@ -49,13 +50,13 @@ export const NAMES_KEYS = {
   proxy: {
     field: 'proxy',
     kind: loopback(7479),
-    byDefault: () => '127.0.0.1:7479',
+    byDefault: () => DEFAULT_ADDRESSES.proxy,
     help: 'loopback address of the SOCKS5 and HTTP proxy for services, or off',
   },
   dns: {
     field: 'dns',
     kind: dns,
-    byDefault: () => '127.0.0.1:7453',
+    byDefault: () => DEFAULT_ADDRESSES.dns,
     help: 'loopback address of the DNS server for service names, or off',
   },
   addresses: {

@@ -1,17 +1,16 @@
 /** How programs on this machine reach services by name: loopback addresses, a DNS server, and an HTTP and SOCKS proxy. */
 
 import { AgentError } from '../../../base/error.ts'
-import { DNS_FILTER_PLACE } from '../../../base/loopback-names.ts'
+import { DNS_FILTER_PLACE, type HttpAddress } from '../../../base/loopback-names.ts'
 import type { Context } from '../../../engine/context.ts'
 import type { Part } from '../../../feature.ts'
 import type { TakenPorts } from '../../../linux/sockets/taken-ports.ts'
-import type { HttpAddress } from '../../../tools/config/values.ts'
 import { RESOLVER_RECORDS_MAX } from '../../../tools/dns/message.ts'
+import { DnsServer } from '../../../tools/dns/server.ts'
 import { domainOf } from '../internal-names.ts'
 import type { Router } from '../router.ts'
 import { nameRoutes } from './api.ts'
 import { dnsConf } from './client-conf.ts'
-import { DnsServer } from './dns-server.ts'
 import { fromZones, type Zones } from './dns-zone.ts'
 import type { NamesConfig } from './keys.ts'
 import { LoopbackNames } from './names.ts'
@@ -29,7 +28,7 @@ export function startNames(
   const names = new LoopbackNames({ db, router, config, webHosts, self: key.peerId, log })
   let proxy: ServiceProxy | undefined
   let dns: DnsServer | undefined
-  const part: Part = {
+  const part: Part<NamesConfig> = {
     configure(next) {
       current = next
     },

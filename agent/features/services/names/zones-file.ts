@@ -1,4 +1,4 @@
-/** Lists the service's DNS zones in a file whenever it joins or leaves a network. system/systemd/dns-unit.ts passes them on to systemd-resolved. */
+/** Lists the service's DNS zones in a file whenever it joins or leaves a network. services/names/install/dns-unit.ts passes them on to systemd-resolved. */
 import { closeSync, constants, openSync, renameSync, writeFileSync, writeSync } from 'node:fs'
 import { join } from 'node:path'
 import { reasonOf } from '../../../base/error.ts'

@@ -36,20 +36,15 @@ const PROCESS = new URL(import.meta.url.endsWith('.ts') ? './state-process.ts' :
 const WORK = {
   examine: async ({ directory }: { directory: string }) => {
     const [{ examine }, { examineState }] = await Promise.all([
-      import('../../../features/doctor/commands/state.ts'),
+      import('./checks.ts'),
       import('../../../engine/state/examine.ts'),
     ])
     const { becomeOwner } = await owners()
     becomeOwner(directory)
     return examine(directory, examineState)
   },
-  restore: async (
-    options: import('../../../features/backup/restore.ts').RestoreOptions & { trustedOwners: number[]; pid?: number },
-  ) => {
-    const [{ restoreBackup }, { becomeOwner }] = await Promise.all([
-      import('../../../features/backup/restore.ts'),
-      owners(),
-    ])
+  restore: async (options: import('./restore.ts').RestoreOptions & { trustedOwners: number[]; pid?: number }) => {
+    const [{ restoreBackup }, { becomeOwner }] = await Promise.all([import('./restore.ts'), owners()])
     await using backup = await openHeld(options.file, options.pid)
     if ((await backup.stat()).isDirectory())
       throw new AgentError('usage', `${options.file} is a directory`, {
@@ -59,10 +54,7 @@ const WORK = {
     return await restoreBackup(options, backup)
   },
   undoUpgrade: async ({ directory }: { directory: string }) => {
-    const [{ undoUpgrade }, { becomeOwner }] = await Promise.all([
-      import('../../../features/backup/restore.ts'),
-      owners(),
-    ])
+    const [{ undoUpgrade }, { becomeOwner }] = await Promise.all([import('./restore.ts'), owners()])
     becomeOwner(directory)
     return undoUpgrade(directory)
   },

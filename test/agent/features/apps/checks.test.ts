@@ -1,8 +1,8 @@
 /** What `agent doctor` says about Podman. `npm run soak -- run` causes most of these faults for real, and types the repairs. */
 import { describe, expect, it } from 'vitest'
 import { checkRunning } from '../../../../agent/features/apps/checks.ts'
+import { PODMAN_SOCKET } from '../../../../agent/features/apps/install/podman-units.ts'
 import { type Info, Podman } from '../../../../agent/features/apps/podman/podman.ts'
-import { PODMAN_SOCKET } from '../../../../agent/system/systemd/podman-units.ts'
 
 const FILES: Record<string, string> = {
   '/etc/passwd': 'root:x:0:0::/:\nundernet-run:x:985:985::/var/lib/undernet-run:\n',

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { expect, it, onTestFinished } from 'vitest'
-import { endTokens } from '../../../../agent/features/backup/tokens.ts'
+import { endTokens } from '../../../../agent/system/helpers/state/tokens.ts'
 
 function database(change: string): string {
   const directory = mkdtempSync(join(tmpdir(), 'undernet-tokens-'))

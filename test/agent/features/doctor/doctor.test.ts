@@ -45,7 +45,7 @@ import { ociConf } from '../../../../agent/features/oci/client-conf.ts'
 import { type Examined, peerChecks } from '../../../../agent/features/peers/warnings.ts'
 import { dnsConf } from '../../../../agent/features/services/names/client-conf.ts'
 import { missingContentWarnings, quotaChecks } from '../../../../agent/features/storage/warnings.ts'
-import type { Config } from '../../../../agent/features.ts'
+import { type Config, loadConfig } from '../../../../agent/features.ts'
 import { Root } from '../../../../agent/system/install/root.ts'
 import { MARK } from '../../../../agent/system/systemd/client-marks.ts'
 import type { Check } from '../../../../agent/tools/api/schemas.ts'
@@ -101,10 +101,11 @@ it('runs no program as the owner of the state, who could take it over, and root 
     const { AgentError } = await import('${new URL('../../../../agent/base/error.ts', import.meta.url).href}')
     const { allChecks } = await import('${new URL('../../../../agent/features/doctor/commands/doctor.ts', import.meta.url).href}')
     const { thisMachine } = await import('${new URL('../../../../agent/features/doctor/commands/machine.ts', import.meta.url).href}')
+    const { loadSetup } = await import('${new URL('../../../../agent/features.ts', import.meta.url).href}')
     const users = new Set()
     const run = async () => void users.add(process.getuid())
     const client = { get: async () => { throw new AgentError('not-running', 'it is off') } }
-    await allChecks({ client }, { ...thisMachine, run })
+    await allChecks({ client }, await loadSetup(), { ...thisMachine, run })
     console.log(JSON.stringify([[...users], process.getuid()]))`
   const env = { ...process.env, UNDERNET_STATE: state, UNDERNET_CONFIG: '' }
   const printed = execFileSync(process.execPath, ['--input-type=module', '-e', script], { env, encoding: 'utf8' })
@@ -211,7 +212,7 @@ describe('without an agent', () => {
   it('finds a configuration that is wrong', () => {
     process.env.UNDERNET_QUOTA = 'much'
     try {
-      expectFinding(checkConfig().checks, 'config.invalid', 'failed', /like 20GiB/, /agent start --help/)
+      expectFinding(checkConfig(loadConfig).checks, 'config.invalid', 'failed', /like 20GiB/, /agent start --help/)
     } finally {
       delete process.env.UNDERNET_QUOTA
     }
@@ -224,7 +225,7 @@ describe('without an agent', () => {
       const checked = (path: string, mode: number) => {
         writeFileSync(file, `upstreams = ["https://cache.example/${path}"]`)
         chmodSync(file, mode)
-        return checkConfig().checks
+        return checkConfig(loadConfig).checks
       }
       process.env.UNDERNET_CONFIG = file
       try {
@@ -612,6 +613,7 @@ describe('every finding', () => {
       'agent/features/doctor/commands/!(bugreport|redaction).ts',
       'agent/features/*/warnings.ts',
       'agent/engine/state/examine.ts',
+      'agent/system/helpers/state/checks.ts',
     ]
     const text = (file: string) => readFileSync(file, 'utf8')
     const idsIn = (file: string) => [...text(file).matchAll(/'([a-z]+\.[a-z-]+)'/g)].map(([, id]) => id ?? '')

@@ -31,8 +31,8 @@ import {
   holdNewPath,
   readHeld,
 } from '../../../../agent/linux/files/held-path.ts'
+import { VOLUMES_MOUNTS } from '../../../../agent/linux/files/in-volume.ts'
 import { readText } from '../../../../agent/tools/cli/text-input.ts'
-import { VOLUMES_MOUNTS } from '../../../../agent/tools/config/paths.ts'
 import { needs } from '../../../support/needs.ts'
 import { soon } from '../../../support/waiting.ts'
 

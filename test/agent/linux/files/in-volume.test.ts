@@ -5,7 +5,7 @@ import { mkdtempDisposableSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
-import { VOLUMES_MOUNTS } from '../../../../agent/tools/config/paths.ts'
+import { VOLUMES_MOUNTS } from '../../../../agent/linux/files/in-volume.ts'
 import { needs } from '../../../support/needs.ts'
 
 const AGENT = new URL('../../../../agent/', import.meta.url).href

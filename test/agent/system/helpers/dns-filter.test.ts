@@ -3,7 +3,6 @@ import { type Answer, decode, encode } from 'dns-packet'
 import * as fc from 'fast-check'
 import { pino } from 'pino'
 import { describe, expect, it } from 'vitest'
-import { DnsServer } from '../../../../agent/features/services/names/dns-server.ts'
 import { filtered } from '../../../../agent/system/helpers/dns-filter.ts'
 import {
   emptyReply,
@@ -13,6 +12,7 @@ import {
   readRecords,
   writeReply,
 } from '../../../../agent/tools/dns/message.ts'
+import { DnsServer } from '../../../../agent/tools/dns/server.ts'
 
 const log = pino({ level: 'silent' })
 const name = 'web.home.internal'

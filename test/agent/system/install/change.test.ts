@@ -1,12 +1,15 @@
 /** Files put on a machine and taken away again: the bytes are the same as before, whatever was there, whoever changed it since, wherever it was cut off. */
+
 import { chmodSync, chownSync, existsSync, readlinkSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import * as fc from 'fast-check'
 import { afterAll, describe, expect, it } from 'vitest'
+import { HIDDEN_DAEMON_FILE } from '../../../../agent/features/nix/install/nix-daemon.ts'
 import { CACHE_NIXOS_ORG } from '../../../../agent/features/nix/keys.ts'
+import { loadSetup } from '../../../../agent/features.ts'
 import { applyChange, planChanges, type Wanted, withoutTakenOut } from '../../../../agent/system/install/change.ts'
-import { Manifest, PARTS, type Part, parseManifest } from '../../../../agent/system/install/manifest.ts'
-import { HIDDEN_DAEMON_FILE } from '../../../../agent/system/install/nix-daemon.ts'
+import { Manifest, type Part, parseManifest } from '../../../../agent/system/install/manifest.ts'
+import { partsOf, planRemoval } from '../../../../agent/system/install/parts.ts'
 import { programOf, runningProgram } from '../../../../agent/system/install/program.ts'
 import { hashOf, Root } from '../../../../agent/system/install/root.ts'
 import {
@@ -45,9 +48,15 @@ function install(root: Root, wanted: readonly Wanted[], force = false): string[]
   return steps.map(({ action }) => action)
 }
 
+const FEATURES = partsOf(await loadSetup())
+const PARTS = ['agent', ...FEATURES.map(({ name }) => name)]
+
 function uninstall(root: Root, parts: readonly Part[] = PARTS, isPurge = false): Undoing[] {
   const manifest = Manifest.load(root)
-  const undoing = planUndo(root, manifest, parts, isPurge)
+  const undoing = planRemoval(
+    FEATURES.filter(({ name }) => parts.includes(name)),
+    { root, manifest, isPurge, isWhole: parts.includes('agent') },
+  )
   for (const one of undoing) applyUndo(one, root, manifest)
   if (isPurge) for (const { entry } of undoing) manifest.forget(entry.path)
   removeDirectories(root, manifest, parts)
@@ -359,7 +368,7 @@ describe('the manifest', () => {
       { ...entry, path: 'etc/a' },
       { ...entry, path: '/' },
       { ...entry, path: '/etc//a' },
-      { ...entry, part: 'all' },
+      { ...entry, part: '--all' },
       { ...entry, how: 'some' },
       { ...entry, ours: ['../x'] },
       { ...entry, before: { hash: '../../etc/shadow', mode: 0o644, uid: 0, gid: 0 } },
@@ -496,4 +505,13 @@ describe('what hides nix-daemon from the agent', () => {
     uninstall(root)
     expect(root.has(HIDDEN_DAEMON_FILE)).toBe(false)
   })
+})
+
+it('leaves a part that a newer version has installed to that version', () => {
+  using tree = new Tree()
+  const manifest = Manifest.load(new Root(tree.directory))
+  manifest.record({ kind: 'directory', path: '/etc/a', part: 'nix' })
+  manifest.requireKnown(PARTS)
+  manifest.record({ kind: 'directory', path: '/etc/b', part: 'future' })
+  expect(() => manifest.requireKnown(PARTS)).toThrow('a newer version of the agent has set up --future')
 })

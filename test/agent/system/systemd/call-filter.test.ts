@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { expect, it } from 'vitest'
 
 const SCRIPT = `
-import { addCallFilter } from './agent/systemd/call-filter.ts'
+import { addCallFilter } from '../../../../agent/system/systemd/call-filter.ts'
 const O_TMPFILE = 0o20000000 | fs.constants.O_DIRECTORY | fs.constants.O_RDWR
 // This runs on another thread, which exists before the filter does.
 const open = (flags) => fs.promises.open(${JSON.stringify(tmpdir())}, flags, 0o4700).then((file) => file.close()).then(() => 'ok', ({ code }) => code)

@@ -1,4 +1,5 @@
 /** The units that hold the ports, judged by systemd; and their generator, run by a shell. */
+
 import { execFileSync, spawnSync } from 'node:child_process'
 import {
   existsSync,
@@ -14,6 +15,7 @@ import {
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { KEYS } from '../../../../agent/features.ts'
 import { MARK, withMark } from '../../../../agent/system/systemd/client-marks.ts'
 import { listsAddress, portsGenerator, socketUnits } from '../../../../agent/system/systemd/socket-unit.ts'
 import { serviceUnit } from '../../../../agent/system/systemd/unit.ts'
@@ -220,7 +222,7 @@ forwards = [ # "no=1"
     needs('systemd'),
     (there) => {
       const output = generate('', there)
-      const files = { ...UNITS, 'undernet.service': serviceUnit({ program: ['/bin/true'] }) }
+      const files = { ...UNITS, 'undernet.service': serviceUnit({ keys: KEYS, program: ['/bin/true'] }) }
       for (const [name, text] of Object.entries(files)) writeFileSync(join(output, name), text)
       const words = [
         'verify',

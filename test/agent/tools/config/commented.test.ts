@@ -1,4 +1,5 @@
 /** The configuration file that is there at first. */
+
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -18,13 +19,13 @@ function load(text: string) {
 }
 
 it('changes nothing as it is', () => {
-  const { values, entries } = load(commentedConfig())
+  const { values, entries } = load(commentedConfig(KEYS))
   expect(values).toEqual(loadConfig({ env, file: '/dev/null' }).values)
   expect(entries.every(({ origin }) => origin === 'default')).toBe(true)
 })
 
 it('has every key, with what it is when nothing is said, in the form that is read', () => {
-  const { values, entries } = load(commentedConfig().replaceAll(/^#(?! |$)/gm, ''))
+  const { values, entries } = load(commentedConfig(KEYS).replaceAll(/^#(?! |$)/gm, ''))
   expect(
     entries
       .filter(({ origin }) => origin === 'file')
@@ -36,7 +37,7 @@ it('has every key, with what it is when nothing is said, in the form that is rea
 })
 
 it('is the same on every machine', () => {
-  const text = commentedConfig()
+  const text = commentedConfig(KEYS)
   expect(text).toContain('\n#name = "the-host-name"\n')
   // Lines of comments can be read where they are edited.
   expect(text.split('\n').filter((line) => line.startsWith('# ') && line.length > 140)).toEqual([])
