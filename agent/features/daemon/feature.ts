@@ -1,5 +1,6 @@
+/** The daemon's own part: the configuration in force, reloading it, and the local API, which serves the routes of all parts. */
+
 import { AgentError } from '../../base/error.ts'
-/** A person's socket is for that person only; the service's socket is also for its group. */
 import type { HttpAddress } from '../../base/loopback-names.ts'
 import type { Context } from '../../engine/context.ts'
 import { diskError } from '../../engine/state/disk.ts'
@@ -20,6 +21,7 @@ import {
   staleWarnings,
 } from './warnings.ts'
 
+/** A person's socket is for that person only; the service's socket is also for its group. */
 const SOCKET_MODE_PERSON = 0o600
 const SOCKET_MODE_SERVICE = 0o660
 

@@ -32,7 +32,7 @@ const COMPLETIONS = {
 } as const
 
 export type Shell = keyof typeof COMPLETIONS
-export const SHELLS = Object.keys(COMPLETIONS) as Shell[]
+const SHELLS = Object.keys(COMPLETIONS) as Shell[]
 
 type Given = { keys: Keys; program: Program; systemdVersion: number; completion: (shell: Shell) => string }
 

@@ -406,7 +406,7 @@ for source in '${own}', '${member}':
     child.kill('SIGSTOP')
     onTestFinished(() => void child.kill('SIGKILL'))
     const places = JSON.stringify({ state: path(''), scratch: path(''), allowFile: path('allow') })
-    const script = `import { Machine } from './agent/vpn/net/machine.ts'; await (await Machine.open(${places}, 0)).check()`
+    const script = `import { Machine } from './agent/system/helpers/vpn/machine.ts'; await (await Machine.open(${places}, 0)).check()`
     inside(process.execPath, '--eval', script)
     expect(inside('sh', '-c', 'ip link; nft list ruleset')).not.toContain('undernet')
     expect(routes()).toContain('unreachable default')

@@ -5,7 +5,7 @@ import { run } from '../../../support/agents.ts'
 it('survives a closed stream in an event listener, but not a bug', async () => {
   const script = `
     import { StreamStateError } from '@libp2p/interface'
-    import { surviveStreamErrors } from './agent/daemon/stream-errors.ts'
+    import { surviveStreamErrors } from './agent/features/daemon/stream-errors.ts'
     surviveStreamErrors({ error: (_fields, event) => console.log(event) })
     AbortSignal.timeout(1).onabort = () => { throw new StreamStateError() }
     setTimeout(() => Promise.reject(new Error('a bug')), 1)`
@@ -19,7 +19,7 @@ it('survives a closed stream in an event listener, but not a bug', async () => {
 it('survives the failure of sockets that have no listener', async () => {
   const script = `
     import { connect, createServer } from 'node:net'
-    import { surviveStreamErrors } from './agent/daemon/stream-errors.ts'
+    import { surviveStreamErrors } from './agent/features/daemon/stream-errors.ts'
     surviveStreamErrors(console)
     const fail = (socket) => socket.destroy(new Error('evicted')).once('close', () => console.log('closed'))
     const server = createServer((socket) => {

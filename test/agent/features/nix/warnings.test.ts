@@ -70,7 +70,7 @@ describe('warnings of parts', () => {
 
 it('finds that socket in every bind mount that has it', needs('mounts'), () => {
   using directory = mkdtempDisposableSync(join(tmpdir(), 'undernet-daemon-'))
-  const find = `import('./agent/nix/daemon-sockets.ts').then((it) => console.log(...it.visibleDaemonPlaces('$0/nix/daemon')))`
+  const find = `import('./agent/features/nix/daemon-sockets.ts').then((it) => console.log(...it.visibleDaemonPlaces('$0/nix/daemon')))`
   const script = `mkdir -p "$0/my disk/daemon" $0/nix; touch "$0/my disk/daemon/socket"
     mkdir $0/directory; touch $0/file; mount --bind "$0/my disk/daemon" $0/directory; mount --bind $0/directory/socket $0/file
     mount --bind "$0/my disk" $0/nix; mount -t tmpfs hidden $0/nix/daemon; $1 -e "${find}"`

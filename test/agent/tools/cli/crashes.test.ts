@@ -6,7 +6,7 @@ const ESCAPES = JSON.stringify('\x1b]52;c;cm0gLXJm\x07')
 
 function runWith(action: string) {
   const script = `
-    import { CommandLine } from './agent/cli/command-line.ts'
+    import { CommandLine } from './agent/tools/cli/command-line.ts'
     import { commands } from './agent/commands.ts'
     const line = new CommandLine(commands)
     line.reportCrashes()

@@ -40,7 +40,7 @@ it('does not warn if that user is kept out, or does not exist', () => {
 })
 
 it('hides the other mounts of /nix, except where a user could plant a link', needs('mounts'), () => {
-  const show = `import('./agent/install/nix-daemon.ts').then((it) => console.log(it.hiddenDaemonFiles('/mnt/nix/daemon')[0].text))`
+  const show = `import('./agent/features/nix/install/nix-daemon.ts').then((it) => console.log(it.hiddenDaemonFiles('/mnt/nix/daemon')[0].text))`
   const script = `mount -t tmpfs -o mode=755 disk /mnt; mkdir -p "/mnt/my disk/daemon" /mnt/nix /mnt/ann/nix; chown nobody /mnt/ann
     mount --bind "/mnt/my disk" /mnt/nix; mount --bind /mnt/nix /mnt/ann/nix; $0 -e "${show}"`
   const printed = String(execFileSync('unshare', ['-m', 'sh', '-ec', script, process.execPath]))

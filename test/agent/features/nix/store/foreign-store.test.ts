@@ -127,7 +127,7 @@ it('drops a signature that would add lines to a narinfo', async () => {
 })
 
 it('refuses a store on a user’s FUSE mount without waiting for its answer', needs('root', 'fuse'), () => {
-  const refusal = `import('./agent/nix/store/store-owner.ts').then((it) => console.log(it.storeRefusal('$0', '$0/db', { uid: 0 }).message))`
+  const refusal = `import('./agent/features/nix/store/store-owner.ts').then((it) => console.log(it.storeRefusal('$0', '$0/db', { uid: 0 }).message))`
   const script = `exec 3<>/dev/fuse; mount -ic -t fuse -o fd=3,rootmode=40000,user_id=${NOBODY},group_id=0,allow_other silent $0 && exec $1 -e "${refusal}"`
   const printed = execFileSync('unshare', ['-m', 'sh', '-c', script, top, process.execPath], {
     timeout: SOON_MS_MAX,
