@@ -26,7 +26,7 @@ const ALONE = globSync(UNIT).filter((path) =>
 /** A comparison of response times, and a Nix build whose builder was killed when other tests built with Nix, too. */
 const CROWD = ['test/cluster/mesh/heavy-records.test.ts', 'test/lab/install/nix-package.test.ts']
 const WAITING = [
-  'test/cluster/*/{failover,invented-volumes,lifecycle,locked-container,useful-peers,vpc}.test.ts',
+  'test/cluster/*/{failover,invented-volumes,lifecycle,locked-container,vpc}.test.ts',
   'test/lab/*/{agents-netns,damaged-host,nix-liars,projects,punch,revocation,stops,vpn}.test.ts',
 ]
 /** Floods and crowds that show no feature which another file does not. */

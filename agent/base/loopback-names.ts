@@ -36,3 +36,6 @@ export type HttpAddress = {
   /** Descriptors of sockets that are bound to it already: see system/systemd/held-sockets.ts. `ipv6` is for the same TCP port on ::1. */
   fds?: { tcp?: number; udp?: number; ipv6?: number; twin?: number }
 }
+
+/** The second byte of the first address whose name may use ports below 1024. Other programs, such as resolvers, use lower loopback addresses. */
+export const FIRST_OCTET = 64

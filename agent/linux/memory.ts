@@ -176,8 +176,8 @@ export function processHeap(): Heap {
 /** The trim runs in another thread, since it takes milliseconds. */
 async function loadMallocTrim(): Promise<Trim | undefined> {
   try {
-    const { default: koffi } = await import('koffi')
-    const mallocTrim = koffi.load(null).func('int malloc_trim(size_t pad)')
+    const { requireLibc } = await import('./libc.ts')
+    const mallocTrim = requireLibc().declare('int malloc_trim(size_t pad)')
     return () => new Promise((resolve) => mallocTrim.async(0, () => resolve()))
   } catch {
     return undefined

@@ -44,7 +44,7 @@ export async function runAgent<Config extends DaemonConfig>(
   const startedMs = performance.now()
   const metrics = new AgentMetrics()
   const onEntry = (level: string, event: string) => metrics.logged(level, event)
-  const log = makeLog(config.values.logLevel, { journal: await openJournal(SERVICE_NAME), onEntry })
+  const log = makeLog(config.values.logLevel, { journal: openJournal(SERVICE_NAME), onEntry })
   surviveStreamErrors(log)
   const stopped = Promise.withResolvers<NodeJS.Signals | 'damage'>()
   for (const signal of ['SIGTERM', 'SIGINT'] as const) process.once(signal, stopped.resolve)
@@ -61,7 +61,7 @@ export async function runAgent<Config extends DaemonConfig>(
       await refuseIfHeld()
       await addCallFilter().catch((error) => log.warn({ reason: reasonOf(error) }, 'sandbox.filter_failed'))
     }
-    using notifier = await Notifier.fromEnvironment()
+    using notifier = Notifier.fromEnvironment()
     const { reload, summary } = await startNode({ loaded: config, sockets, metrics, log, stack })
     stack.use(new IdleCollector())
     stack.use(new FreedMemory({ log }))

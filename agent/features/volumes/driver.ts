@@ -61,7 +61,7 @@ export function startDriver({ config, db, log }: Context<{ socket: string }>, de
     response.once('close', () => gone.abort(new AgentError('cancelled', 'Podman disconnected')))
     let reply: object
     try {
-      const peer = (await peerOf(request.socket)).uid
+      const peer = peerOf(request.socket).uid
       const uid = peer === 0 ? Number(request.headers[USER_HEADER] ?? 0) : peer
       reply = await driver.answer(request.url ?? '', await bodyOf(request), uid, gone.signal)
     } catch (error) {

@@ -10,23 +10,20 @@ import { randomInt } from 'node:crypto'
 import type { Socket as UdpSocket } from 'node:dgram'
 import { closeSync } from 'node:fs'
 import { type AddressInfo, createServer, isIPv4, type Server } from 'node:net'
-import { getSystemErrorName } from 'node:util'
 import type { Log } from '../../base/log.ts'
 import { FIRST_UNPRIVILEGED_PORT, type HttpAddress } from '../../base/loopback-names.ts'
+import { AF, inetAddress, type Libc, SO, SOCK, SOL_SOCKET, libc as system } from '../libc.ts'
 import { sharingUdpPort } from './bound-sockets.ts'
+import { descriptorOf, udpDescriptorOf } from './descriptors.ts'
 import { hasListener } from './socket-owner.ts'
 
-const AF_INET = 2
-const SOCK = { stream: 1, datagram: 2, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
-const SOL_SOCKET = 1
-const SO = { reuseAddress: 2, reusePort: 15, device: 62 }
 const DEVICE = { any: 0, loopback: 1, missing: 2 ** 31 - 1 }
 /** As in Node. */
 const BACKLOG = 511
 
 type Place = { host: string; port: number }
 
-let loading: Promise<Awaited<ReturnType<typeof loadLibc>> | undefined> | undefined
+const libc = system && withDefaults(system)
 
 /**
  * Listens on a TCP port that no other user has bound. Node always sets SO_REUSEADDR, and so shares the port with sockets that were bound earlier and
@@ -37,7 +34,6 @@ let loading: Promise<Awaited<ReturnType<typeof loadLibc>> | undefined> | undefin
  * @throws errors with a `code`, as `listen` does
  */
 export async function listenExclusively(place: Place): Promise<number | undefined> {
-  const libc = await reachLibc()
   if (libc === undefined) return undefined
   const failure = (code: string) => Object.assign(new Error(`listen ${code}: ${place.host}:${place.port}`), { code })
   if (hasListener(place)) throw failure('EADDRINUSE')
@@ -68,9 +64,8 @@ export async function guardPort(server: Server, fds: HttpAddress['fds'], log: Lo
     stack.defer(() => void twin.close())
   }
   const { address: host, port } = server.address() as AddressInfo
-  const libc = fds?.tcp === undefined && needsGuard({ host, port }) ? await reachLibc() : undefined
-  if (libc === undefined) return stack
-  const listener = (server as unknown as { _handle: { fd: number } })._handle.fd
+  if (libc === undefined || fds?.tcp !== undefined || !needsGuard({ host, port })) return stack
+  const listener = descriptorOf(server)
   const guard = libc.socket()
   if (guard >= 0) stack.defer(() => closeSync(guard))
   // The guard never listens. It tolerates the listener and closed connections while it binds, and nobody afterwards.
@@ -86,7 +81,6 @@ export async function guardPort(server: Server, fds: HttpAddress['fds'], log: Lo
 
 /** Whether the kernel skips its check for conflicts after a harmless bind with SO_REUSEPORT, which defeats every guard. Debian's 6.1.0-50 does, 6.1.0-59 does not. */
 export async function skipsBindChecks(): Promise<boolean> {
-  const libc = await reachLibc()
   if (libc === undefined) return false
   using stack = new DisposableStack()
   const place = { host: '127.0.0.1', port: randomInt(FIRST_UNPRIVILEGED_PORT, 2 ** 16) }
@@ -104,7 +98,6 @@ export async function skipsBindChecks(): Promise<boolean> {
  * the datagrams. Returns whether the flag is cleared.
  */
 export async function adoptUdp(socket: UdpSocket, fd: number): Promise<boolean> {
-  const libc = await reachLibc()
   socket.bind({ fd, exclusive: true })
   return libc?.set(fd, SO.reuseAddress, false) === true
 }
@@ -117,9 +110,8 @@ export async function guardUdpPort(server: UdpSocket, inherited?: number): Promi
   const stack = new DisposableStack()
   const { address: host, port } = server.address()
   const isExposed = isIPv4(host) && host !== '0.0.0.0' && port >= FIRST_UNPRIVILEGED_PORT
-  const libc = isExposed ? await reachLibc() : undefined
-  if (libc === undefined) return Object.assign(stack, { isShared: false })
-  const own = inherited ?? descriptorOf(server)
+  if (libc === undefined || !isExposed) return Object.assign(stack, { isShared: false })
+  const own = inherited ?? udpDescriptorOf(server)
   const guard = libc.socket(SOCK.datagram)
   if (guard >= 0) stack.defer(() => closeSync(guard))
   // SO_REUSEPORT admits no other user meanwhile, but systemd's socket is root's.
@@ -130,36 +122,14 @@ export async function guardUdpPort(server: UdpSocket, inherited?: number): Promi
   return Object.assign(stack, { isShared: !isBound || sharingUdpPort(port).length > 2 })
 }
 
-/** Node has no public way to tell. */
-function descriptorOf(socket: UdpSocket): number {
-  const state = Object.getOwnPropertySymbols(socket).find(({ description }) => description === 'state symbol')
-  return (state && (Reflect.get(socket, state) as { handle?: { fd?: number } }).handle?.fd) ?? -1
-}
-
-function reachLibc() {
-  if (process.platform === 'linux') loading ??= loadLibc().catch(() => undefined)
-  return loading
-}
-
-async function loadLibc() {
-  const { default: koffi } = await import('koffi')
-  const libc = koffi.load(null)
-  const socket = libc.func('int socket(int domain, int type, int protocol)')
-  const setsockopt = libc.func('int setsockopt(int fd, int level, int name, const void *value, uint32_t length)')
-  const bind = libc.func('int bind(int fd, const void *address, uint32_t length)')
-  const listen = libc.func('int listen(int fd, int backlog)')
+/** The calls for IPv4 sockets, with booleans for results. */
+function withDefaults({ errorCode, socket, setsockopt, listen, bind }: Libc) {
   return {
-    error: () => getSystemErrorName(-koffi.errno()),
-    socket: (type = SOCK.stream): number => socket(AF_INET, type | SOCK.nonBlocking | SOCK.closeOnExec, 0),
+    error: errorCode,
+    socket: (type = SOCK.stream) => socket(AF.inet, type | SOCK.nonBlocking | SOCK.closeOnExec, 0),
     set: (fd: number, name: number, value: boolean | number) =>
-      setsockopt(fd, SOL_SOCKET, name, Int32Array.of(+value), 4) === 0,
+      setsockopt(fd, SOL_SOCKET, name, Int32Array.of(+value)) === 0,
     listen: (fd: number) => listen(fd, BACKLOG) === 0,
-    bind(fd: number, { host, port }: Place) {
-      const address = Buffer.alloc(16)
-      address.writeUInt16LE(AF_INET)
-      address.writeUInt16BE(port, 2)
-      address.set(host.split('.').map(Number), 4)
-      return bind(fd, address, address.byteLength) === 0
-    },
+    bind: (fd: number, { host, port }: Place) => bind(fd, inetAddress(host, port)) === 0,
   }
 }

@@ -2,10 +2,10 @@
  * Asks Linux about sockets without the tables in /proc. Any user can make those take quadratic time to read, or skip lines by closing sockets meanwhile.
  * Structures are little-endian, as on all machines that the agent runs on.
  */
-import { closeSync, fstatSync, readSync, writeSync } from 'node:fs'
 
-export const AF = { inet: 2, inet6: 10, netlink: 16 }
-export const SOCK = { datagram: 2, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
+import { closeSync, fstatSync, readSync, writeSync } from 'node:fs'
+import { AF, libc, SO, SOCK, SOL_SOCKET } from '../libc.ts'
+
 export const IPPROTO = { tcp: 6, udp: 17 }
 /** See sock_diag(7). */
 export const NETLINK = { sockDiag: 4, byFamily: 20, request: 1, dump: 0x300, done: 3 }
@@ -29,7 +29,6 @@ export const REPLY = { type: 4, error: 16, family: 16, state: 17, port: 20, addr
 const ALL_STATES = (1 << 13) - 1
 /** The kernel sends at most half of this at once. */
 const REPLIES_BYTES = 64 * 1024
-const [SOL_SOCKET, SO_LINGER, SO_ACCEPTCONN, SO_PROTOCOL, SO_MEMINFO] = [1, 13, 30, 38, 55]
 const TCP_NOTSENT_LOWAT = 25
 /** Indices in the value of SO_MEMINFO. */
 const MEMINFO = { received: 0, unacknowledged: 5, count: 6 }
@@ -40,9 +39,6 @@ export type Protocol = keyof typeof IPPROTO
 export type BoundSocket = { protocol: Protocol; address: string; port: number; uid: number; inode: string }
 /** `state` is one of the kernel's TCP states, which UDP uses too. Port 0 stands for all. */
 export type Filter = { state?: number; port?: number }
-
-/** Loaded up front, since errors and warnings name a port's holder synchronously. */
-const libc = process.platform === 'linux' ? await loadLibc().catch(() => undefined) : undefined
 
 /** Each with the address of its other end. Undefined if the kernel cannot be asked. A list of more than a few dozen can still miss some. */
 export function listSockets(
@@ -85,13 +81,14 @@ export function listSockets(
 /** Those of this process's descriptors that listen, or for UDP are bound and not connected. Undefined if libc is out of reach. */
 export function describeSockets(fds: readonly number[]): (BoundSocket & { fd: number })[] | undefined {
   if (libc === undefined) return undefined
+  const { getpeername, getsockname } = libc
   const name = Buffer.alloc(SOCKADDR_BYTES)
   return fds.flatMap((fd) => {
     const option = (which: number) => optionOf(fd, SOL_SOCKET, which)
-    const protocol = (['tcp', 'udp'] as const).find((one) => IPPROTO[one] === option(SO_PROTOCOL))
-    if (protocol === undefined || (protocol === 'tcp' && option(SO_ACCEPTCONN) !== 1)) return []
-    if (libc.getpeername(fd, name, Uint32Array.of(SOCKADDR_BYTES)) === 0) return []
-    if (libc.getsockname(fd, name, Uint32Array.of(SOCKADDR_BYTES)) !== 0) return []
+    const protocol = (['tcp', 'udp'] as const).find((one) => IPPROTO[one] === option(SO.protocol))
+    if (protocol === undefined || (protocol === 'tcp' && option(SO.isListening) !== 1)) return []
+    if (getpeername(fd, name, Uint32Array.of(SOCKADDR_BYTES)) === 0) return []
+    if (getsockname(fd, name, Uint32Array.of(SOCKADDR_BYTES)) !== 0) return []
     const [family, port] = [name.readUInt16LE(), name.readUInt16BE(2)]
     if (![AF.inet, AF.inet6].includes(family) || port === 0) return []
     try {
@@ -114,7 +111,7 @@ export function describeSockets(fds: readonly number[]): (BoundSocket & { fd: nu
 /** The kernel's memory for a TCP socket's data, in both directions; 0 if it cannot be asked. */
 export function queuedBytes(fd: number): number {
   const values = new Uint32Array(MEMINFO.count)
-  libc?.getsockopt(fd, SOL_SOCKET, SO_MEMINFO, values, Uint32Array.of(values.byteLength))
+  libc?.getsockopt(fd, SOL_SOCKET, SO.memory, values)
   return (values[MEMINFO.received] ?? 0) + (values[MEMINFO.unacknowledged] ?? 0)
 }
 
@@ -126,17 +123,17 @@ export function limitUnsent(fd: number, bytes: number): void {
 /** An integer option. Undefined if the descriptor has none by that name. */
 export function optionOf(fd: number, level: number, name: number): number | undefined {
   const value = new Int32Array(1)
-  return libc?.getsockopt(fd, level, name, value, Uint32Array.of(value.byteLength)) === 0 ? value[0] : undefined
+  return libc?.getsockopt(fd, level, name, value) === 0 ? value[0] : undefined
 }
 
 /** Does nothing if the kernel lacks the option. */
 export function setOption(fd: number, level: number, name: number, value: number): void {
-  libc?.setsockopt(fd, level, name, Int32Array.of(value), 4)
+  libc?.setsockopt(fd, level, name, Int32Array.of(value))
 }
 
 /** Makes closing the socket a reset. Otherwise the kernel keeps its unsent data for minutes. */
 export function discardOnClose(fd: number): void {
-  libc?.setsockopt(fd, SOL_SOCKET, SO_LINGER, Int32Array.of(1, 0), 8)
+  libc?.setsockopt(fd, SOL_SOCKET, SO.linger, Int32Array.of(1, 0))
 }
 
 /** Each is valid until the next is taken. The kernel produces them during the reads, so those never wait. */
@@ -159,16 +156,4 @@ function* repliesOn(fd: number): Generator<Buffer> {
 function addressAt(bytes: Buffer, at: number, family: number): string {
   const address = Buffer.from(bytes.subarray(at, at + (family === AF.inet ? 4 : 16)))
   return address.swap32().toString('hex').toUpperCase()
-}
-
-async function loadLibc() {
-  const { default: koffi } = await import('koffi')
-  const library = koffi.load(null)
-  return {
-    socket: library.func('int socket(int domain, int type, int protocol)'),
-    getsockopt: library.func('int getsockopt(int fd, int level, int name, void *value, void *length)'),
-    setsockopt: library.func('int setsockopt(int fd, int level, int name, const void *value, uint32_t length)'),
-    getsockname: library.func('int getsockname(int fd, void *address, void *length)'),
-    getpeername: library.func('int getpeername(int fd, void *address, void *length)'),
-  }
 }

@@ -2,11 +2,13 @@
  * Asks the kernel who owns one socket (sock_diag(7)). That takes microseconds, while reading its whole table takes milliseconds. Headers are
  * little-endian, as on all machines that the agent runs on.
  */
+
 import { readSync, writeSync } from 'node:fs'
 import type { Socket } from 'node:net'
 import { constants } from 'node:os'
+import { AF, requireLibc, SOCK } from '../libc.ts'
 import { addressInTable, boundSockets, isListenedOn, type Protocol } from './bound-sockets.ts'
-import { AF, IPPROTO, NETLINK, REPLY, REQUEST, REQUEST_BYTES, SOCK } from './kernel-sockets.ts'
+import { IPPROTO, NETLINK, REPLY, REQUEST, REQUEST_BYTES } from './kernel-sockets.ts'
 
 /**
  * ESTABLISHED, FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT, LAST_ACK and CLOSING. Once a client is gone, the kernel reports another user's socket on its port
@@ -107,9 +109,7 @@ function connection(): Promise<number> {
 }
 
 async function open(): Promise<number> {
-  const { default: koffi } = await import('koffi')
-  const socket = koffi.load(null).func('int socket(int domain, int type, int protocol)')
-  const fd: number = socket(AF.netlink, SOCK.datagram | SOCK.nonBlocking | SOCK.closeOnExec, NETLINK.sockDiag)
+  const fd = requireLibc().socket(AF.netlink, SOCK.datagram | SOCK.nonBlocking | SOCK.closeOnExec, NETLINK.sockDiag)
   for (const protocol of ['tcp', 'udp'] as const) {
     // A lookup fails alike for a missing socket and a missing kernel module. A listing of no states has one reply, which tells.
     const request = requestFor(IPPROTO[protocol], NOWHERE, NOWHERE)

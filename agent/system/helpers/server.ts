@@ -8,7 +8,7 @@
 import { statSync } from 'node:fs'
 import type { IncomingMessage, Server, ServerOptions, ServerResponse } from 'node:http'
 import type { Socket } from 'node:net'
-import { loadPeerOf, refuseDescriptors } from '../../linux/sockets/socket-peer.ts'
+import { peerOf, refuseDescriptors } from '../../linux/sockets/socket-peer.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')
 
@@ -21,11 +21,10 @@ export type Caller = {
 type Connection = { number: number; hasCalled: boolean; isKept: boolean }
 
 /** It answers only root and the owner of the socket at `path`. The socket's mode proves nothing, since that owner can change it. */
-export async function createHelperServer(
+export function createHelperServer(
   { path, connectionsMax, ...options }: ServerOptions & { path: string; connectionsMax: number },
   answer: (request: IncomingMessage, response: ServerResponse, caller: Caller) => Promise<void>,
-): Promise<Server> {
-  const peerOf = await loadPeerOf()
+): Server {
   const connections = new Map<Socket, Connection>()
   let count = 0
   const onRequest = (request: IncomingMessage, response: ServerResponse) => {

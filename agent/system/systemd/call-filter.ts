@@ -8,10 +8,12 @@
  *
  * Known gap: if the kernel refuses the filter, the service starts without it, and logs `sandbox.filter_failed`.
  */
+
 import { constants } from 'node:os'
 import { getSystemErrorName } from 'node:util'
 import { assemble, type Instruction, JUMP, OP, SOCK_FPROG } from '../../engine/mesh/limits/socket-filter.ts'
-import { AF, IPPROTO } from '../../linux/sockets/kernel-sockets.ts'
+import { AF } from '../../linux/libc.ts'
+import { IPPROTO } from '../../linux/sockets/kernel-sockets.ts'
 
 /** System call numbers. The unit allows no other ABI, and no openat2. `opens` has the index of each call's flags. */
 const CALLS: Partial<
@@ -56,7 +58,6 @@ const IOCTL_TYPE = { mask: 0xff00, terminal: 0x5400, socket: 0x8900 }
 /** The rest of a socket's type are flags. */
 const SOCK_TYPE = { mask: 0xf, stream: 1, datagram: 2 }
 const LASTING_LOCKS = { F_OFD_SETLK: 37, F_OFD_SETLKW: 38, F_SETLEASE: 1024, F_SETDELEG: 1040 }
-const AF_UNIX = 1
 const SET_MODE_FILTER = 1
 const ALL_THREADS = 1
 /** Offsets in seccomp_data. Arguments take eight bytes, the low ones first. */
@@ -107,7 +108,7 @@ function onlyLocalPairs(pairCall: number): Instruction[] {
     [OP.loadWord, 0, 0, DATA.call],
     [JUMP.ifEqual, 0, 3, pairCall],
     [OP.loadWord, 0, 0, DATA.arguments],
-    [JUMP.ifEqual, 1, 0, AF_UNIX],
+    [JUMP.ifEqual, 1, 0, AF.unix],
     REFUSE,
   ]
 }

@@ -21,15 +21,15 @@ type Environment = Readonly<Record<string, string | undefined>>
 type Entry = { level: string; msg?: string; err?: { message?: string; stack?: string } } & Record<string, unknown>
 
 /** A log destination if stderr is connected to the journal, otherwise undefined. */
-export async function openJournal(
+export function openJournal(
   identifier: string,
   env: Environment = process.env,
   socket = JOURNAL_SOCKET,
-): Promise<LogLines | undefined> {
+): LogLines | undefined {
   if (!isJournal(env)) return undefined
   let send: Send
   try {
-    send = await openDatagrams(socket)
+    send = openDatagrams(socket)
   } catch {
     send = () => false
   }

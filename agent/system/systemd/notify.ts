@@ -26,12 +26,12 @@ export class Notifier implements Disposable {
    *
    * @throws {AgentError} `usage` if NOTIFY_SOCKET is not a Unix socket address.
    */
-  static async fromEnvironment(env: Environment = process.env, pid = process.pid): Promise<Notifier | undefined> {
+  static fromEnvironment(env: Environment = process.env, pid = process.pid): Notifier | undefined {
     const { NOTIFY_SOCKET, WATCHDOG_USEC, WATCHDOG_PID } = env
     if (!NOTIFY_SOCKET) return undefined
     const isOurs = WATCHDOG_PID === undefined || Number(WATCHDOG_PID) === pid
     const watchdogMs = isOurs && Number(WATCHDOG_USEC) > 0 ? Number(WATCHDOG_USEC) / 1_000 : undefined
-    return new Notifier(await openSocket(NOTIFY_SOCKET), watchdogMs)
+    return new Notifier(openSocket(NOTIFY_SOCKET), watchdogMs)
   }
 
   /** Signals the end of startup or of a reload. `systemctl status` shows `status`. */
@@ -75,13 +75,13 @@ function statusLine(status: string): string {
   return `STATUS=${status.replace(/\s+/g, ' ')}`
 }
 
-async function openSocket(address: string): Promise<Send> {
+function openSocket(address: string): Send {
   if (!isSocketAddress(address))
     throw new AgentError('usage', `NOTIFY_SOCKET=${address} is not a Unix socket`, {
       next: 'systemd sets it; unset it to start the agent by hand.',
     })
   try {
-    return await openDatagrams(address)
+    return openDatagrams(address)
   } catch (cause) {
     throw new AgentError('failed', `the service manager cannot be notified: ${reasonOf(cause)}`, {
       cause,

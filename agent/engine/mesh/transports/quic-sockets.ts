@@ -1,6 +1,7 @@
 /** The UDP sockets of QUIC's native code, which does not reveal them. Nothing else in the agent probes a path's MTU, so that identifies them. */
 import { readdirSync } from 'node:fs'
-import { describeSockets, IPPROTO, optionOf, SOCK, setOption } from '../../../linux/sockets/kernel-sockets.ts'
+import { SOCK } from '../../../linux/libc.ts'
+import { describeSockets, IPPROTO, optionOf, setOption } from '../../../linux/sockets/kernel-sockets.ts'
 import { SOL_SOCKET } from '../limits/socket-filter.ts'
 
 const SO_TYPE = 3

@@ -5,11 +5,12 @@
  * reach the agent only through a socket of its own. It ends with the agent, unless it is that of a subnet. The next agent keeps such a one only if it
  * runs the same program, so the two are always of the same version.
  */
+
 import { hash } from 'node:crypto'
 import { once } from 'node:events'
 import { chmodSync, existsSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { createServer, type Socket } from 'node:net'
-import { basename, dirname, join } from 'node:path'
+import { basename, dirname, join, relative } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
@@ -39,6 +40,8 @@ const REPLY_LENGTH_MAX = 64 * 1024
 const PROCESS = fileURLToPath(
   new URL(import.meta.url.endsWith('.ts') ? './gateway/gateway-process.ts' : './gateway-process.js', import.meta.url),
 )
+/** The directory with the program and all that it imports. */
+const PROGRAM_ROOT = PROCESS.endsWith('.ts') ? join(PROCESS, '../../../../..') : dirname(PROCESS)
 /** It sends packets back out of the link that they came from, and listens on port 53. */
 const ROUTER_SYSCTLS = {
   'net.ipv4.ip_forward': '1',
@@ -268,12 +271,12 @@ function gatewaySpec({ owner, files }: GatewayDeps, init: GatewayInit, socket: s
   const koffi = resolveLinks(fileURLToPath(import.meta.resolve('koffi'))).replace(/(.*\/koffi)\/.*/, '$1')
   const mounts: [string, string][] = [
     [process.execPath, '/gateway/node'],
-    [dirname(PROCESS), '/gateway/program'],
+    [PROGRAM_ROOT, '/gateway/program'],
     [koffi, '/gateway/node_modules/koffi'],
     [join(dirname(koffi), '@koromix'), '/gateway/node_modules/@koromix'],
     captures ? [dirname(socket), '/gateway/agent'] : [socket, `/gateway/agent/${SOCKET}`],
   ]
-  const program = `/gateway/program/${basename(PROCESS)}`
+  const program = `/gateway/program/${relative(PROGRAM_ROOT, PROCESS)}`
   const command = ['/gateway/node', '--max-semi-space-size=2', program, `/gateway/agent/${SOCKET}`]
   const present = mounts.filter(([source]) => existsSync(source)).map(([source, to]) => readOnly(source, to))
   return {

@@ -11,9 +11,9 @@ import { createHash } from 'node:crypto'
 import { once } from 'node:events'
 import { createServer, type Server } from 'node:net'
 import { AgentError, reasonOf } from '../../../base/error.ts'
+import { FIRST_OCTET } from '../../../base/loopback-names.ts'
 import { type Database, migrate } from '../../../engine/state/database.ts'
 import { type BoundSocket, boundSockets, isBoundTo } from '../../../linux/sockets/bound-sockets.ts'
-import { FIRST_OCTET } from '../../../system/helpers/low-ports.ts'
 import type { AddressRange } from './keys.ts'
 
 /** From 127.64.0.0/16 to 127.191.0.0/16. */

@@ -5,47 +5,25 @@ import { AgentError } from '../../../base/error.ts'
 import { mountLines, unescapedPath } from '../../../linux/files/mount-table.ts'
 
 const SUBTYPE = 'undernet'
-/** As in <sys/socket.h> of Linux. */
-const AF_UNIX = 1
-const SOCK_STREAM = 1
-const SOCK_CLOEXEC = 0o2000000
-const MSG_DONTWAIT = 0x40
-const MSG_CMSG_CLOEXEC = 0x4000_0000
 /** The agent supplies the name. libc cuts long lines of the mount table, and fusermount3 then cannot find the mount. */
 const SOURCE_LENGTH_MAX = 200
 
 /** Returns the descriptor on which the kernel sends its requests. Without `allow_other`, only this user can enter the mount. */
 export async function mount(directory: string, name: string): Promise<number> {
   // fusermount3 passes the descriptor over a socket, which Node cannot receive by itself.
-  const { default: koffi } = await import('koffi')
-  const libc = koffi.load(null)
-  const iovec = koffi.struct({ base: 'void *', length: 'size_t' })
-  const msghdr = koffi.struct({
-    name: 'void *',
-    nameLength: 'uint32_t',
-    iov: koffi.pointer(iovec),
-    iovLength: 'size_t',
-    control: 'void *',
-    controlLength: 'size_t',
-    flags: 'int',
-  })
-  const socketpair = libc.func('int socketpair(int domain, int type, int protocol, void *fds)')
-  const recvmsg = libc.func('recvmsg', 'intptr_t', ['int', koffi.pointer(msghdr), 'int'])
+  const { AF, requireLibc, SOCK } = await import('../../../linux/libc.ts')
+  const libc = requireLibc()
   const pair = new Int32Array(2)
-  if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, pair) !== 0)
-    throw new AgentError('failed', `cannot create a socket (errno ${koffi.errno()})`)
+  if (libc.socketpair(AF.unix, SOCK.stream | SOCK.closeOnExec, 0, pair) !== 0)
+    throw new AgentError('failed', `cannot create a socket (errno ${libc.errno()})`)
   const [ours = -1, theirs = -1] = pair
   try {
     const source = name.slice(0, SOURCE_LENGTH_MAX).replace(/^-|[^\w@.-]/g, '_')
     const options = `ro,nosuid,nodev,default_permissions,subtype=${SUBTYPE},fsname=${source}`
     fusermount(['-o', options, '--', directory], `cannot mount on ${directory}`, theirs)
-    const control = Buffer.alloc(64)
-    const iov = { base: Buffer.alloc(1), length: 1 }
-    const message = { name: null, nameLength: 0, iov, iovLength: 1, control, controlLength: control.length, flags: 0 }
-    if (Number(recvmsg(ours, message, MSG_DONTWAIT | MSG_CMSG_CLOEXEC)) !== 1)
-      throw new AgentError('failed', 'fusermount3 did not pass on the mount')
-    // struct cmsghdr: a length and two ints, then the data.
-    return control.readInt32LE(koffi.sizeof('size_t') + 8)
+    const descriptor = libc.receive(ours, Buffer.alloc(1))?.descriptor
+    if (descriptor === undefined) throw new AgentError('failed', 'fusermount3 did not pass on the mount')
+    return descriptor
   } finally {
     closeSync(ours)
     closeSync(theirs)

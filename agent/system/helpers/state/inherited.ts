@@ -2,8 +2,10 @@
  * What new files inherit from their directory, whatever their creator asks for. An intruder could leave a default ACL that locks the agent out,
  * flags that slow its writes and hide its keys from backup tools, or an XFS hint that gives each file gigabytes.
  */
+
 import { closeSync, constants, openSync } from 'node:fs'
 import type { Path } from '../../../engine/state/entries.ts'
+import { libc } from '../../../linux/libc.ts'
 
 /** See ioctl_iflags(2). */
 const [FS_IOC_GETFLAGS, FS_IOC_SETFLAGS] = [0x80086601, 0x40086602]
@@ -14,10 +16,9 @@ const [FS_IOC_FSGETXATTR, FS_IOC_FSSETXATTR] = [0x801c581f, 0x401c5820]
 const [FS_XFLAG_EXTSZINHERIT, FS_XFLAG_COWEXTSIZE] = [0x1000, 0x10000]
 const FSXATTR = { bytes: 28, extentSizeAt: 4, cowExtentSizeAt: 16 }
 
-/** Loaded before the process gives up root, which may be needed to read it. A restore must work without it. */
-const libc = await import('koffi').then(({ default: koffi }) => koffi.load(null)).catch(() => undefined)
-const removeAttribute = libc?.func('int lremovexattr(const void *path, const char *name)')
-const ioctl = libc?.func('int ioctl(int fd, unsigned long request, void *value)')
+/** A restore must work without libc. */
+const removeAttribute = libc?.declare('int lremovexattr(const void *path, const char *name)')
+const ioctl = libc?.declare('int ioctl(int fd, unsigned long request, void *value)')
 
 /** Ignores what the file system does not support. @throws if the directory cannot be read */
 export function clearInherited(directory: Path): void {

@@ -3,11 +3,11 @@
  *
  * Numbers and structures are from linux/btrfs.h, mount.h and loop.h, for 64-bit little-endian machines. Failures have a `code`, as Node's do.
  */
+
 import { closeSync, constants } from 'node:fs'
 import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname } from 'node:path'
-import { getSystemErrorName } from 'node:util'
-import koffi from 'koffi'
+import { requireLibc } from '../../../linux/libc.ts'
 
 const BTRFS = {
   resize: 0x50009403,
@@ -33,7 +33,7 @@ const [OPEN_TREE_CLONE, MOVE_MOUNT_F_EMPTY_PATH, RENAME_EXCHANGE] = [1, 4, 2]
 const UMOUNT = { detach: 2, noFollow: 8 }
 const ACL = { version: 2, owner: 1, user: 2, group: 4, mask: 0x10, others: 0x20 }
 
-const libc = koffi.load(null)
+const libc = requireLibc()
 const ioctl = bind('ioctl', 'int', 'unsigned long', 'void *')
 const ioctlWithNumber = bind('ioctl', 'int', 'unsigned long', 'long')
 const fallocate = bind('fallocate', 'int', 'int', 'long', 'long')
@@ -249,13 +249,13 @@ async function control(path: string, request: number, argument: ArrayBufferView 
 }
 
 function bind(name: string, ...parameters: string[]): (...values: unknown[]) => Promise<number> {
-  const call = libc.func(name, 'int', parameters)
+  const call = libc.declare(`int ${name}(${parameters.join(', ')})`)
   return (...values) =>
     new Promise((resolve, reject) => {
       call.async(...values, (error: Error | null, result: number) => {
         if (error) return reject(error)
         if (result >= 0) return resolve(result)
-        const code = getSystemErrorName(-koffi.errno())
+        const code = libc.errorCode()
         // Naming the values here also keeps their memory alive during the call.
         const subject = values.find((value): value is string => typeof value === 'string' && value !== '')
         reject(Object.assign(new Error(`${name}${subject ? ` of ${subject}` : ''} failed with ${code}`), { code }))

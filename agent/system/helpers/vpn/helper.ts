@@ -60,9 +60,9 @@ export async function serveVpn([state, scratch, allowFile, socket]: readonly str
     })
     if (!isPassed) await rm(socket, { force: true })
     const server = await serverFor(machine, changes, socket)
-    await interruptLingering(server)
+    interruptLingering(server)
     await once(server.listen(isPassed ? { fd: SYSTEMD_FIRST_FD } : socket), 'listening')
-    const notifier = await Notifier.fromEnvironment()
+    const notifier = Notifier.fromEnvironment()
     onTableDeleted(() => changes.take(() => machine.restoreRules()))
     const late = setTimeout(() => notifier?.ready('still setting up the VPN'), READY_MS_MAX)
     for (let told = ''; ; await delay(CHECK_MS)) {

@@ -4,15 +4,16 @@
  * A client can pass descriptors, and the kernel closes them when the helper reads or closes the connection. Closing a TCP socket with SO_LINGER blocks
  * for as long as the client has chosen, or until a signal arrives. The helper can refuse descriptors only from Linux 6.16, and once it runs, so it also signals itself while it has clients.
  */
+
 import type { Server, Socket } from 'node:net'
+import { requireLibc } from '../../../linux/libc.ts'
 
 /** What each such descriptor can cost. */
 const BLOCKED_MICROSECONDS_MAX = 5_000
 const ITIMER_REAL = 0
 
-export async function interruptLingering(server: Server): Promise<void> {
-  const { default: koffi } = await import('koffi')
-  const setitimer = koffi.load(null).func('int setitimer(int which, long *value, void *old)')
+export function interruptLingering(server: Server): void {
+  const setitimer = requireLibc().declare('int setitimer(int which, long *value, void *old)')
   // struct itimerval: the interval and the first delay, each in seconds and microseconds.
   const signalEvery = (microseconds: number) => void setitimer(ITIMER_REAL, [0, microseconds, 0, microseconds], null)
   process.on('SIGALRM', () => undefined)

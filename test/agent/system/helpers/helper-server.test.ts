@@ -11,7 +11,7 @@ import { needs } from '../../../support/needs.ts'
 /** Its calls never end. */
 async function start() {
   const [path, calls] = [`/tmp/helper-${randomUUID()}.sock`, [] as unknown[]]
-  const server = await createHelperServer({ path, connectionsMax: 2 }, ({ url }, _, caller) => {
+  const server = createHelperServer({ path, connectionsMax: 2 }, ({ url }, _, caller) => {
     calls.push(url)
     if (url === '/kept') caller.keep()
     return new Promise(() => {})

@@ -78,10 +78,10 @@ describe('journalEntry', () => {
 
 describe('openJournal', () => {
   it('leaves a stderr alone that is not the journal', async () => {
-    expect(await openJournal('undernet', {})).toBeUndefined()
+    expect(openJournal('undernet', {})).toBeUndefined()
     const { dev, ino } = fstatSync(2)
-    expect(await openJournal('undernet', { JOURNAL_STREAM: `${dev}:${ino + 1}` })).toBeUndefined()
-    expect(await openJournal('undernet', { JOURNAL_STREAM: `${dev}:${ino}` })).toBeDefined()
+    expect(openJournal('undernet', { JOURNAL_STREAM: `${dev}:${ino + 1}` })).toBeUndefined()
+    expect(openJournal('undernet', { JOURNAL_STREAM: `${dev}:${ino}` })).toBeDefined()
   })
 
   it('has what journald does not take on stderr, a line each, with the priority in front', () => {
@@ -89,7 +89,7 @@ describe('openJournal', () => {
       import { fstatSync } from 'node:fs'
       import { openJournal } from ${JSON.stringify(new URL('../../../../agent/system/systemd/journal.ts', import.meta.url).href)}
       const { dev, ino } = fstatSync(2)
-      const journal = await openJournal('undernet', { JOURNAL_STREAM: dev + ':' + ino }, '/nowhere/socket')
+      const journal = openJournal('undernet', { JOURNAL_STREAM: dev + ':' + ino }, '/nowhere/socket')
       journal.write(JSON.stringify({ level: 'error', msg: 'disk.full', reason: 'a\\nb' }) + '\\n')
       journal.write(JSON.stringify({ level: 'info', msg: 'agent.started' }) + '\\n')`
     const { stderr } = spawnSync(process.execPath, ['--input-type=module', '-e', program], { encoding: 'utf8' })

@@ -42,19 +42,17 @@ while True: print(repr(s.recv(4096).decode()), flush=True)
 
 describe('Notifier', () => {
   it('is not there when no service manager asked', async () => {
-    expect(await Notifier.fromEnvironment({})).toBeUndefined()
-    expect(await Notifier.fromEnvironment({ NOTIFY_SOCKET: '' })).toBeUndefined()
+    expect(Notifier.fromEnvironment({})).toBeUndefined()
+    expect(Notifier.fromEnvironment({ NOTIFY_SOCKET: '' })).toBeUndefined()
   })
 
   it('refuses an address that is no unix socket', async () => {
-    await expect(Notifier.fromEnvironment({ NOTIFY_SOCKET: 'vsock:2:1234' })).rejects.toMatchObject({ code: 'usage' })
-    await expect(Notifier.fromEnvironment({ NOTIFY_SOCKET: `/${'x'.repeat(200)}` })).rejects.toMatchObject({
-      code: 'usage',
-    })
+    expect(() => Notifier.fromEnvironment({ NOTIFY_SOCKET: 'vsock:2:1234' })).toThrow('is not a Unix socket')
+    expect(() => Notifier.fromEnvironment({ NOTIFY_SOCKET: `/${'x'.repeat(200)}` })).toThrow('is not a Unix socket')
   })
 
   it('does not fail when nobody listens', async () => {
-    using notifier = await Notifier.fromEnvironment({ NOTIFY_SOCKET: join(directory, 'gone') })
+    using notifier = Notifier.fromEnvironment({ NOTIFY_SOCKET: join(directory, 'gone') })
     notifier?.ready('up')
   })
 })
@@ -63,7 +61,7 @@ describe('messages', needs('python3'), () => {
   it.each(['path', 'abstract'])('arrive on a socket with a name in the %s namespace', async (kind) => {
     const address = kind === 'path' ? join(directory, 's') : `@undernet-test-${process.pid}`
     const messages = await receive(address)
-    using notifier = await Notifier.fromEnvironment({ NOTIFY_SOCKET: address })
+    using notifier = Notifier.fromEnvironment({ NOTIFY_SOCKET: address })
     notifier?.ready('2 peers\nREADY=0')
     notifier?.status('3 peers')
     notifier?.reloading()
@@ -77,7 +75,7 @@ describe('messages', needs('python3'), () => {
   it('of the watchdog come while the agent is alive, and end when it is not', async () => {
     const address = join(directory, 's')
     const messages = await receive(address)
-    using notifier = await Notifier.fromEnvironment({
+    using notifier = Notifier.fromEnvironment({
       NOTIFY_SOCKET: address,
       WATCHDOG_USEC: '40000',
       WATCHDOG_PID: String(process.pid),
@@ -97,7 +95,7 @@ describe('messages', needs('python3'), () => {
   it('of the watchdog are left to the process that was asked', async () => {
     const address = join(directory, 's')
     const messages = await receive(address)
-    using notifier = await Notifier.fromEnvironment({
+    using notifier = Notifier.fromEnvironment({
       NOTIFY_SOCKET: address,
       WATCHDOG_USEC: '2000',
       WATCHDOG_PID: '1',

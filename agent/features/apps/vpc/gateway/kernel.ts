@@ -9,10 +9,13 @@
  *
  * Constants are from linux/rtnetlink.h.
  */
+
 import { existsSync, readFileSync } from 'node:fs'
 import type { Socket } from 'node:net'
+import { AF, requireLibc } from '../../../../linux/libc.ts'
+import { descriptorOf } from '../../../../linux/sockets/descriptors.ts'
 import type { Sockets } from './greeting.ts'
-import { AF, ask, FLAG, field, ipv4, libc, message, NETLINK } from './netlink.ts'
+import { ask, FLAG, field, ipv4, message, NETLINK } from './netlink.ts'
 
 const ROUTE = { add: 24, replace: 0x100, localTable: 255, static: 4, hostScope: 254, local: 2, loopback: 1 }
 const ROUTE_FIELD = { destination: 1, device: 4, source: 7 }
@@ -23,9 +26,9 @@ const SO_ORIGINAL_DST = { level: 0, name: 80 }
 const TCP = { listening: '0A', open: ['01', '03', '08'], loopback: /^(?:(?:0{16}FFFF0000)?.{6}7F|0{24}01000000)$/ }
 const PORTS_MAX = 1_024
 
-const getOption = libc.func('int getsockopt(int fd, int level, int name, void *value, void *length)')
-const indexOf = libc.func('unsigned int if_nametoindex(const char *name)')
-const parseAddress = libc.func('int inet_pton(int family, const char *text, void *bytes)')
+const libc = requireLibc()
+const indexOf = libc.declare('unsigned int if_nametoindex(const char *name)')
+const parseAddress = libc.declare('int inet_pton(int family, const char *text, void *bytes)')
 
 /** Makes a range like `10.7.0.128/25` local. Packets to it are sent from `source`. @throws if the kernel refuses */
 export function claim(range: string, source: string): void {
@@ -76,9 +79,7 @@ export function setUpLink(device: string, address: string): void {
 
 /** Where a captured connection was going. Undefined if it is gone. */
 export function destinationOf(socket: Socket): { address: string; port: number } | undefined {
-  const { fd } = (socket as unknown as { _handle: { fd: number } })._handle
   const found = Buffer.alloc(16)
-  const length = new Uint32Array([found.byteLength])
-  if (getOption(fd, SO_ORIGINAL_DST.level, SO_ORIGINAL_DST.name, found, length) !== 0) return undefined
+  if (libc.getsockopt(descriptorOf(socket), SO_ORIGINAL_DST.level, SO_ORIGINAL_DST.name, found) !== 0) return undefined
   return { address: found.subarray(4, 8).join('.'), port: found.readUInt16BE(2) }
 }

@@ -10,8 +10,10 @@
  *
  * Constants are from linux/netfilter/nf_tables.h and nfnetlink_conntrack.h.
  */
+
+import { AF } from '../../../../linux/libc.ts'
 import type { Plan } from './greeting.ts'
-import { AF, ask, FLAG, field, ipv4, message, NETLINK, nest, number, text, valueAt } from './netlink.ts'
+import { ask, FLAG, field, ipv4, message, NETLINK, nest, number, text, valueAt } from './netlink.ts'
 
 const NFT = { subsystem: 10, begin: 16, end: 17, table: 0xa00, deleteTable: 0xa02, chain: 0xa03, rule: 0xa06 }
 const REGISTER = 1

@@ -1,24 +1,21 @@
 /** Requests to the kernel over netlink (linux/netlink.h). Headers are little-endian, as on all machines that the agent runs on. */
+
 import { closeSync, readSync, writeSync } from 'node:fs'
 import { getSystemErrorName } from 'node:util'
-import koffi from 'koffi'
+import { AF, requireLibc, SOCK } from '../../../../linux/libc.ts'
 
-export const AF = { inet: 2, inet6: 10, netlink: 16 }
 export const NETLINK = { route: 0, netfilter: 12 }
 export const FLAG = { request: 0x1, ack: 0x4, dump: 0x300, create: 0x400, append: 0x800, nested: 0x8000 }
-const SOCK_RAW = 3
 const TYPE = { error: 2, done: 3 }
 const HEADER_BYTES = 16
 /** The most that the kernel sends at once. */
 const REPLY_BYTES = 32 * 1024
 
-export const libc = koffi.load(null)
-const openSocket = libc.func('int socket(int family, int type, int protocol)')
-
 /** Sends messages, of which only the last asks for a reply. `onItem` gets the body of each item of a dump. @throws if the kernel refuses */
 export function ask(protocol: number, what: string, messages: Buffer[], onItem?: (body: Buffer) => void): void {
-  const fd = openSocket(AF.netlink, SOCK_RAW, protocol) as number
-  if (fd < 0) throw new Error(`cannot ${what}: ${getSystemErrorName(-koffi.errno())}`)
+  const libc = requireLibc()
+  const fd = libc.socket(AF.netlink, SOCK.raw, protocol)
+  if (fd < 0) throw new Error(`cannot ${what}: ${libc.errorCode()}`)
   using _socket = { [Symbol.dispose]: () => closeSync(fd) }
   writeSync(fd, Buffer.concat(messages))
   for (const reply = Buffer.alloc(REPLY_BYTES); ;)
