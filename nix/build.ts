@@ -61,7 +61,7 @@ function packed(numbers: readonly number[]): string {
 const page: Plugin = {
   name: 'page',
   setup(bundling) {
-    bundling.onLoad({ filter: /\/agent\/dashboard\/assets\.ts$/ }, async () => {
+    bundling.onLoad({ filter: /\/agent\/features\/dashboard\/assets\.ts$/ }, async () => {
       const { script, style } = await import('../agent/features/dashboard/assets.ts')
       return { contents: `export const [script, style] = ${JSON.stringify([script, style])}` }
     })
