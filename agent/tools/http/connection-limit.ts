@@ -11,7 +11,7 @@ import { largestGroup } from '../../base/largest-group.ts'
 import { ownerOfClient } from '../../linux/sockets/socket-owner.ts'
 import { accountOf } from './accounts.ts'
 
-/** A connection can have a dozen without a leak. Above 10, Node prints a warning for each, past the log's rate limit. */
+/** A connection can have a dozen listeners. Above 10, Node prints a warning that bypasses the log's rate limit. */
 const LISTENERS_MAX = 32
 
 /** A connection, or a stream on one. */

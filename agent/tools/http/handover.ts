@@ -1,4 +1,4 @@
-/** Looks at the first bytes of an accepted connection, and hands the connection to an HTTP server that does not listen. */
+/** Looks at the first bytes of accepted connections, and hands connections to HTTP servers that do not listen. */
 import type { Server } from 'node:http'
 import type { Socket } from 'node:net'
 
@@ -49,7 +49,7 @@ export function handOverTo(server: Server): (socket: Socket) => void {
   }
 }
 
-/** Keeps the server from taking a client that closes its side for gone. Node has only an undocumented switch for that. */
+/** Lets the server answer a client that has closed its side. Node has only an undocumented switch for that. */
 export function allowHalfClose(server: Server): void {
   Object.assign(server, { httpAllowHalfOpen: true })
 }

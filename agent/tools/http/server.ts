@@ -40,7 +40,7 @@ const KEEP_ALIVE_MS = 30_000
 const HTTP2_PREFACE = 'PRI * HTTP/2.0'
 /** At shutdown, how long a new connection has to send its request. Local clients send it immediately. */
 const FIRST_BYTES_MS_MAX = 100
-/** A client that closes its side is usually gone. One such as `nc -N` still wants its response, and gets a quick one. */
+/** A client that closes its side is usually gone, but one such as `nc -N` still waits for a quick response. */
 const HALF_CLOSED_MS_MAX = 250
 /** Grace period for requests in flight at shutdown. systemd allows 5 s for the whole shutdown. */
 const CLOSE_MS_MAX = 500
