@@ -33,7 +33,13 @@ const MEASURE_MS = scaled(100_000)
 /** The edit that switches each trick off. */
 const TRICKS: Record<string, { file: string; from: RegExp; to: string }> = {
   nothing: { file: 'agent/main.ts', from: /$/, to: '' },
-  'quick-channel': { file: 'agent/engine/mesh/stack.ts', from: /\b(quick|thrifty)\(/g, to: '((make) => make)(' },
+  'tcp-writes': { file: 'agent/engine/mesh/patches/tcp.ts', from: /writeAtOnce\(transport, socket\)/, to: '' },
+  'noise-copy': {
+    file: 'agent/engine/mesh/patches/noise.ts',
+    from: /decryptWithoutCopy\(secured\.connection\)/,
+    to: '',
+  },
+  'window-updates': { file: 'agent/engine/mesh/patches/yamux.ts', from: /saveWindowUpdates\(stream\)/, to: '' },
   'give-back': { file: 'agent/linux/memory.ts', from: /buffer\.transfer\(0\)/, to: 'return' },
   'steady-socket': {
     file: 'agent/features/services/tunnels/acceptor.ts',

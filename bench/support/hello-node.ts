@@ -67,8 +67,9 @@ async function makeNode(key: NodeKey, kind: Kind, listens: boolean, membership: 
     newcomers: { isFamiliar: () => true, isFamiliarHost: () => false, paced: (make) => make },
     relays: new RelayTransport(),
     quic: undefined,
-    strangers: { hold: () => undefined, turn: async () => undefined },
+    strangers: { turn: async () => undefined },
     heard: { note: () => undefined, dial: async () => undefined },
+    mayRelay: () => true,
     isUsersHost: () => false,
     isBootstrap: () => false,
     // What the open network runs is not what is measured.

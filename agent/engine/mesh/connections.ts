@@ -3,7 +3,6 @@
  * one, and the relayed one closes once it is idle.
  */
 import { once } from 'node:events'
-import type { Socket } from 'node:net'
 import type { Connection, Libp2p, PeerId } from '@libp2p/interface'
 import { withTimeout } from '../../base/abort.ts'
 import { limitLeftover } from '../../linux/sockets/socket-buffers.ts'
@@ -12,6 +11,8 @@ import type { Gate } from './admission/gate.ts'
 import { isDelivering, type Standing } from './limits/served-streams.ts'
 import { type Holder, yielding } from './limits/yielding.ts'
 import type { Liveness } from './liveness.ts'
+import { transportOf } from './patches/connection.ts'
+import { socketOf } from './patches/tcp.ts'
 import { isRelayed, relayIn } from './relay/relay-transport.ts'
 
 /**
@@ -107,7 +108,7 @@ export class Connections {
     const { direction } = newcomer
     const isMember = this.#gate.isMember(newcomer.remotePeer.toString())
     if (isMember && direction === 'outbound') return
-    const socket = isMember ? undefined : socketOf(newcomer)
+    const socket = isMember ? undefined : socketOf(transportOf(newcomer))
     if (socket !== undefined) limitLeftover(socket, LEFTOVER_BYTES_MAX)
     const others = this.#node
       .getConnections()
@@ -140,7 +141,7 @@ export class Connections {
   /** Aborts connections that do not respond, or whose local address this machine no longer has. */
   dropDead(): void {
     for (const connection of this.#node.getConnections()) {
-      const local = socketOf(connection)?.localAddress
+      const local = socketOf(transportOf(connection))?.localAddress
       if (local !== undefined && !isOurs(local)) {
         connection.abort(new Error(`this machine no longer has the address ${local}`))
         continue
@@ -196,11 +197,6 @@ export function standingOf(connection: Connection, gate: Pick<Gate, 'isMember'>)
 export function groupOf({ remoteAddr }: Connection): string {
   const host = hostIn(remoteAddr)
   return host === undefined ? (relayIn(remoteAddr) ?? '') : rangeOf(host)
-}
-
-/** The TCP socket. Private in libp2p's types, but present in 3.x. */
-function socketOf(connection: Connection): Socket | undefined {
-  return (connection as unknown as { maConn?: { socket?: Socket } }).maConn?.socket
 }
 
 /** Whether any stream other than background streams is open. */

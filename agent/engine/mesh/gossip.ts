@@ -14,21 +14,18 @@ import {
   type GossipSubComponents,
   type GossipsubOpts,
   gossipsub,
-  type MeshPeer,
   type Message,
   StrictSign,
   type TopicValidatorFn,
   TopicValidatorResult,
 } from '@libp2p/gossipsub'
+import type { PeerId } from '@libp2p/interface'
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
-import { siteOf } from './addresses.ts'
-import { groupOf } from './connections.ts'
-import { guardIntake, type PeerTurn, type SenderCheck, Turns } from './limits/gossip-intake.ts'
-import { dropOverflow, keepStreams, ownMessages, QUEUED_BYTES_MAX } from './limits/gossip-output.ts'
-import { inTurns } from './limits/yielding.ts'
-
-type TopicScoreParams = NonNullable<GossipsubOpts['scoreParams']['topics']>[string]
+import { TimeSlice } from '../../base/slices.ts'
+import { forgetAddresses, offerRecentOnGraft, scoreTopic, type TopicScoreParams } from './patches/gossipsub.ts'
+import { type PeerTurn, patchIntake, type SenderCheck } from './patches/gossipsub-intake.ts'
+import { ownMessages, patchOutput, QUEUED_BYTES_MAX } from './patches/gossipsub-output.ts'
 
 /** A record is at most 72 KiB. */
 export const MESSAGE_BYTES_MAX = 72 * 1024
@@ -36,8 +33,6 @@ export const MESSAGE_BYTES_MAX = 72 * 1024
 const RPC_BYTES_MAX = 4 * 1024 * 1024
 /** Memory for one peer's subscriptions; each costs its name plus 1 KiB. */
 const TOPIC_BYTES_PER_PEER_MAX = 64 * 1024
-/** Ids of recent messages, 34 bytes each, offered to a peer that joins. */
-const OFFERED_MAX = 1_000
 /** How long a disconnected peer's score is kept. The library resets it if the peer reconnects. */
 const SCORE_KEPT_MS = 10 * 60_000
 
@@ -80,7 +75,10 @@ const GOSSIP_OPTIONS: Partial<GossipsubOpts> = {
   // The default encodes in JavaScript, which takes a tenth of a second for the largest list of ids.
   msgIdToStrFn: (id) => Buffer.from(id.buffer, id.byteOffset, id.byteLength).toString('base64'),
   // The same id before anything is checked: a message comes from several peers, and its signature need be verified only once.
-  fastMsgIdFn: ({ data }) => idTextOf(data ?? NOTHING),
+  fastMsgIdFn: ({ data }) =>
+    createHash('sha256')
+      .update(data ?? NOTHING)
+      .digest('base64'),
   scoreParams: {
     // Peers behind one NAT, and all of a lab, share an address. With the default, a hub ignores everybody from the eleventh on.
     IPColocationFactorWeight: 0,
@@ -98,52 +96,21 @@ const GOSSIP_OPTIONS: Partial<GossipsubOpts> = {
   tagMeshPeers: false,
 }
 
-function idTextOf(data: Uint8Array): string {
-  return createHash('sha256').update(data).digest('base64')
-}
+/** The strangers' budgets, for the open network. */
+type GossipLimits = { turn?: PeerTurn; mayRelay?: (bytes: number) => boolean }
 
-/** Gossipsub of this agent over the given parts of a libp2p host; one of libp2p's `services`. `turn` is for networks with strangers. */
-export function makeGossip(components: GossipSubComponents, turn?: PeerTurn): GossipSub {
+/** Gossipsub over the given parts of a libp2p host; one of libp2p's `services`. */
+export function makeGossip(
+  components: GossipSubComponents,
+  { turn, mayRelay = () => true }: GossipLimits = {},
+): GossipSub {
   const pubsub = gossipsub(GOSSIP_OPTIONS)(components)
-  pubsub.addEventListener('gossipsub:graft', ({ detail }) => offerRecent(pubsub, detail))
-  // Addresses count for no score here, and the library would keep the earlier address of a returning peer for ever.
-  ;(pubsub as unknown as Internals).score.addIP = () => undefined
-  guardIntake(pubsub, RPC_BYTES_MAX, turn)
-  dropOverflow(pubsub, RPC_BYTES_MAX)
-  keepStreams(pubsub, (peer) => components.connectionManager.getConnections(peer))
-  if (turn) advertiseByRange(pubsub, components.connectionManager)
+  const connectionsOf = (peer: PeerId) => components.connectionManager.getConnections(peer)
+  patchIntake(pubsub, RPC_BYTES_MAX, turn)
+  patchOutput(pubsub, { rpcBytesMax: RPC_BYTES_MAX, connectionsOf, mayRelay })
+  offerRecentOnGraft(pubsub)
+  forgetAddresses(pubsub)
   return pubsub
-}
-
-/**
- * One stranger's keys can fill the mesh. Other peers then depend on the message ids that gossipsub advertises to a few peers outside it, so address
- * ranges take turns for those. Advertising to all would add much to an idle node's traffic.
- */
-function advertiseByRange(pubsub: GossipSub, connections: GossipSubComponents['connectionManager']): void {
-  const insides = pubsub as unknown as Internals
-  const emit = insides.doEmitGossip.bind(pubsub)
-  insides.doEmitGossip = (topic, shuffledPeerIds, messageIds) => {
-    if (messageIds.length === 0) return
-    const { Dlazy, gossipFactor } = insides.opts
-    const sites = new Map(connections.getConnections().map((one) => [one.remotePeer.toString(), siteOf(groupOf(one))]))
-    const ranked = inTurns([...shuffledPeerIds], (peerId) => sites.get(peerId) ?? '')
-    for (const { one } of ranked.slice(0, Math.max(Dlazy, gossipFactor * ranked.length)))
-      emit(topic, new Set([one]), messageIds)
-  }
-}
-
-/**
- * Offers recent message ids to a peer that just joined our mesh. Gossipsub forwards messages to mesh peers and advertises them to the others, so a peer
- * grafted between those two steps (up to a heartbeat after connecting) would miss them.
- */
-function offerRecent(pubsub: GossipSub, { peerId, topic }: MeshPeer): void {
-  const insides = pubsub as unknown as Internals
-  const messageIDs =
-    insides.mcache
-      .getGossipIDs(new Set([topic]))
-      .get(topic)
-      ?.slice(-OFFERED_MAX) ?? []
-  if (messageIDs.length > 0) insides.pushGossip(peerId, { topicID: topic, messageIDs })
 }
 
 /** What Topic needs of gossipsub. */
@@ -178,7 +145,7 @@ export class Topic implements Disposable {
   static join(pubsub: PubSub, name: string, log: Log, turn = ownTurns()): Topic {
     if (pubsub.getTopics().includes(name)) throw new Error(`topic ${name} was joined already`)
     const topic = new Topic(pubsub, name, log, turn)
-    ;(pubsub as unknown as Internals).opts.scoreParams.topics[name] = TOPIC_SCORE
+    scoreTopic(pubsub, name, TOPIC_SCORE)
     const check: SenderCheck = { maySend: (...message) => topic.#maySend(...message) }
     pubsub.topicValidators.set(name, Object.assign(topic.#judge, check))
     pubsub.subscribe(name)
@@ -222,9 +189,7 @@ export class Topic implements Disposable {
     try {
       await this.#turn(peerId)
     } catch {
-      // A sender can fill its own queue, and must not suppress the copies of others that way.
-      const { seenCache, fastMsgIdCache } = this.#pubsub as unknown as Internals
-      for (const { entries } of [seenCache, fastMsgIdCache]) entries.delete(idTextOf(message.data))
+      // Too much is waiting. Replication brings the message later.
       return TopicValidatorResult.Ignore
     }
     try {
@@ -238,25 +203,12 @@ export class Topic implements Disposable {
 
 /** Members are all treated equally. */
 function ownTurns(): (peerId: string) => Promise<void> {
-  const turns = new Turns()
-  return async () => void (await turns.take())
+  const slice = new TimeSlice()
+  return async () => await slice.turn()
 }
 
 const RESULTS: Record<Verdict, TopicValidatorResult> = {
   accept: TopicValidatorResult.Accept,
   ignore: TopicValidatorResult.Ignore,
   reject: TopicValidatorResult.Reject,
-}
-
-/** Not in gossipsub's interface; in its class, 17.x. */
-type Internals = {
-  /** Read whenever a peer is scored, so that topics may be added while it runs. */
-  opts: { scoreParams: { topics: Record<string, TopicScoreParams> }; Dlazy: number; gossipFactor: number }
-  doEmitGossip(topic: string, peerIds: Set<string>, messageIds: Uint8Array[]): void
-  score: { addIP(peerId: string, address: string): void }
-  seenCache: { entries: Map<string, unknown> }
-  fastMsgIdCache: { entries: Map<string, unknown> }
-  mcache: { getGossipIDs(topics: Set<string>): Map<string, Uint8Array[]> }
-  /** Goes out with the next message to the peer, or at the next heartbeat. */
-  pushGossip(peerId: string, ihave: { topicID: string; messageIDs: Uint8Array[] }): void
 }

@@ -24,20 +24,18 @@ import { Connections, groupOf, isBusy, isGone, type Link, standingOf } from './c
 import type { PubSub } from './gossip.ts'
 import { Identifying } from './identifying.ts'
 import { BufferTotals } from './limits/buffer-totals.ts'
-import { limitRelayed } from './limits/gossip-output.ts'
-import { holdOutput, type OutputLimit } from './limits/held-output.ts'
-import { extendNegotiation } from './limits/negotiation.ts'
+import { limitOutput, type OutputLimit } from './limits/output-limit.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
 import { StrangersTime } from './limits/strangers-time.ts'
-import { closedGracefully, Liveness } from './liveness.ts'
+import { BACKLOG_MS_MAX, closedGracefully, Liveness } from './liveness.ts'
+import { extendNegotiation } from './patches/connection.ts'
+import { dialBeside } from './patches/libp2p.ts'
+import { askPeers, findNeighbours } from './peering/dht.ts'
 import { BOOK, Hearsay } from './peering/hearsay.ts'
 import { Lan } from './peering/lan.ts'
 import { RelayTransport, relayedAddress } from './relay/relay-transport.ts'
 import type { Relays } from './relay/relays.ts'
 import {
-  askPeers,
-  dialBeside,
-  findNeighbours,
   listeningPorts,
   makeStack,
   refreshAddresses,
@@ -183,6 +181,7 @@ export class Host implements Streams, AsyncDisposable {
         note: (from, peerId, addresses) => host.#noteClaim(from, peerId, addresses),
         dial: (peer, signal) => host.#dialler.dialQueried(peer, signal),
       },
+      mayRelay: (bytes) => host.#outputLimit?.mayRelay(bytes) ?? true,
       isBootstrap: (peerId) => host.#isBootstrap(peerId),
       isUsersHost: (name) => host.#isUsersHost(name),
       open: options.open,
@@ -294,9 +293,9 @@ export class Host implements Streams, AsyncDisposable {
     return this.#strangersTime.rangeTurn(range, signal, isKnown)
   }
 
-  /** Starts a TLS handshake with an unknown peer on its address range's turn. Returns a function that cancels it. */
-  handshake(range: string, begin: () => void): () => void {
-    return this.#strangersTime.handshake(range, begin)
+  /** Starts a TLS handshake with an unknown peer in a turn of the strangers' time. Returns a function that cancels it. */
+  handshake(begin: () => void): () => void {
+    return this.#strangersTime.handshake(begin)
   }
 
   /** One for each peer. */
@@ -339,11 +338,9 @@ export class Host implements Streams, AsyncDisposable {
     this.#wasOfUse = wasOfUse
   }
 
-  /** Sets what the output of all streams waits for. Call it once. */
+  /** Sets what the output of all streams waits for. */
   useOutputLimit(limit: OutputLimit): void {
     this.#outputLimit = limit
-    const { pubsub } = this.#node.services
-    if (pubsub) limitRelayed(pubsub, (bytes) => limit.mayRelay(bytes))
   }
 
   isOutputLimited(peerId: string): boolean {
@@ -490,12 +487,12 @@ export class Host implements Streams, AsyncDisposable {
 
   /** Asks a few connected peers for more peers and reports new ones to `onFound`, without dialling. Open network only. */
   async askPeers(signal: AbortSignal): Promise<void> {
-    await askPeers(this.#node, signal)
+    if (this.dht !== undefined) await askPeers(this.dht, this.#node, signal)
   }
 
   /** Connects to the peers that are closest to this node in the DHT. Only in the open network. */
   async findNeighbours(signal: AbortSignal): Promise<void> {
-    await findNeighbours(this.#node, signal)
+    if (this.dht !== undefined) await findNeighbours(this.dht, this.#node.peerId, signal)
   }
 
   /** Queries the LAN, and announces our addresses to peers if they changed. */
@@ -518,17 +515,16 @@ export class Host implements Streams, AsyncDisposable {
     const ofMembers = new WeakSet<Connection>()
     node.addEventListener('connection:open', ({ detail }) => {
       if (this.isMember(detail.remotePeer.toString())) ofMembers.add(detail)
-      extendNegotiation(
-        detail,
-        () => this.#liveness.mayBeCongested(detail) && this.isMember(detail.remotePeer.toString()),
-      )
+      // On a slow link each reply waits behind the transfers, and a revocation must still get through.
+      const isSlowMember = () => this.#liveness.mayBeCongested(detail) && this.isMember(detail.remotePeer.toString())
+      extendNegotiation(detail, BACKLOG_MS_MAX, isSlowMember)
       this.#liveness.watch(detail)
       this.#identifying.watch(detail)
       this.#latest.set(detail.remotePeer.toString(), detail)
       this.#connections.makeRoomFor(detail)
       this.#strangersTime.watch(detail)
       this.#bufferTotals.watch(detail)
-      holdOutput(detail, () => this.#outputLimit)
+      limitOutput(detail, () => this.#outputLimit)
     })
     node.addEventListener('peer:identify', ({ detail }) => {
       const peerId = detail.peerId.toString()

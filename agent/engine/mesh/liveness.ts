@@ -14,6 +14,8 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection } from '@libp2p/interface'
 import type { Log } from '../../base/log.ts'
+import { muxerOf, transportOf } from './patches/connection.ts'
+import { readStatusOf } from './patches/message-streams.ts'
 
 /** Silence before a ping. An idle link costs about 600 bytes per half minute, including TCP headers. */
 const SILENT_MS = 7_000
@@ -43,21 +45,6 @@ const CONTROL_BYTES_MAX = 30
 const MEASURE_MS = 60_000
 /** After a wait that ran out: what arrived while our own event loop was stuck is read before anybody is declared dead. */
 const CATCH_UP_MS = 100
-
-/** What a libp2p connection is made of; private in its types, and there in 3.x. */
-type Internals = {
-  maConn: {
-    readStatus: string
-    addEventListener(type: 'message', listener: (event: { data: { byteLength: number } }) => void): void
-    send(data: { byteLength: number }): boolean
-  }
-  muxer?: {
-    ping?(): Promise<number>
-    sendFrame?(header: typeof HEARTBEAT): void
-    rttMs?: number
-    remoteGoAway?: number
-  }
-}
 
 type Link = {
   readonly connection: Connection
@@ -104,21 +91,21 @@ export class Liveness implements Disposable {
       waiting: new Set(),
     }
     this.#links.set(connection.id, link)
-    const { maConn } = insidesOf(connection)
+    const transport = transportOf(connection)
     const note = (data: { byteLength: number }) => {
       if (data.byteLength <= CONTROL_BYTES_MAX) return
       link.activeMs = performance.now()
       const drainedMs = Math.max(link.drainedMs, link.activeMs) + data.byteLength / SLOW_BYTES_PER_MS
       link.drainedMs = Math.min(drainedMs, link.activeMs + BACKLOG_MS_MAX)
     }
-    maConn.addEventListener('message', ({ data }) => {
+    transport.addEventListener('message', ({ data }) => {
       link.heardMs = performance.now()
       if (data.byteLength > CONTROL_BYTES_MAX) link.unansweredMs ??= link.heardMs
       note(data)
       for (const heard of link.waiting) heard()
     })
-    const send = maConn.send.bind(maConn)
-    maConn.send = (data) => {
+    const send = transport.send.bind(transport)
+    transport.send = (data) => {
       note(data)
       link.unansweredMs = undefined
       return send(data)
@@ -154,9 +141,7 @@ export class Liveness implements Disposable {
     if (link === undefined || connection.status !== 'open') return false
     const isHeard = await this.#hears(link, waitMs)
     const isOverdue = link.pingedMs !== undefined && performance.now() - link.pingedMs > PING_MS_MAX
-    return (
-      isHeard && (!isOverdue || this.mayBeCongested(connection) || insidesOf(connection).maConn.readStatus === 'paused')
-    )
+    return isHeard && (!isOverdue || this.mayBeCongested(connection) || isThrottled(connection))
   }
 
   [Symbol.dispose](): void {
@@ -207,8 +192,7 @@ export class Liveness implements Disposable {
     try {
       await delay(waitMs, undefined, { signal: answered.signal, ref: false })
       await delay(CATCH_UP_MS, undefined, { signal: answered.signal, ref: false })
-      // While we throttle a peer, its answer waits unread.
-      return insidesOf(link.connection).maConn.readStatus === 'paused'
+      return isThrottled(link.connection)
     } catch {
       return true
     } finally {
@@ -221,11 +205,11 @@ export class Liveness implements Disposable {
     if (link.pingedMs !== undefined) return
     link.measuredMs = startMs
     link.pingedMs = startMs
-    void insidesOf(link.connection)
-      .muxer?.ping?.()
+    void muxerOf(link.connection)
+      .ping()
       .then(
         () => {
-          link.rttMs = insidesOf(link.connection).muxer?.rttMs ?? performance.now() - startMs
+          link.rttMs = muxerOf(link.connection).rttMs ?? performance.now() - startMs
         },
         () => undefined,
       )
@@ -244,18 +228,19 @@ export class Liveness implements Disposable {
 
 /** Whether the peer closed the connection gracefully (yamux's go-away). */
 export function closedGracefully(connection: Connection): boolean {
-  return insidesOf(connection).muxer?.remoteGoAway === 0
+  return muxerOf(connection).remoteGoAway === 0
 }
 
 function sendHeartbeat(link: Link): void {
   link.unansweredMs = undefined
   try {
-    insidesOf(link.connection).muxer?.sendFrame?.(HEARTBEAT)
+    muxerOf(link.connection).sendFrame?.(HEARTBEAT)
   } catch {
     // The connection is closing.
   }
 }
 
-function insidesOf(connection: Connection): Internals {
-  return connection as unknown as Internals
+/** While the agent throttles a peer, the peer's answers wait unread. */
+function isThrottled(connection: Connection): boolean {
+  return readStatusOf(transportOf(connection)) === 'paused'
 }

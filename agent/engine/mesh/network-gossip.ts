@@ -5,13 +5,24 @@
  * It speaks a single protocol version, which every agent that supports networks has.
  */
 import { type GossipSub, type GossipSubComponents, multicodec } from '@libp2p/gossipsub'
-import type { ComponentLogger, Connection, Logger, PeerId, Stream, StreamHandler, Topology } from '@libp2p/interface'
+import {
+  type ComponentLogger,
+  type Connection,
+  type Logger,
+  type PeerId,
+  type Stream,
+  type StreamHandler,
+  start,
+  stop,
+  type Topology,
+} from '@libp2p/interface'
 import { peerIdFromPrivateKey, peerIdFromString } from '@libp2p/peer-id'
 import { multiaddr } from '@multiformats/multiaddr'
 import type { NodeKey } from '../credentials/keys/node-key.ts'
 import { makeGossip, type PubSub } from './gossip.ts'
 import type { Direction } from './host.ts'
 import type { NetworkScope } from './network-streams.ts'
+import { speakOnly } from './patches/gossipsub.ts'
 
 /** One round trip on an existing connection. */
 const OPEN_MS_MAX = 10_000
@@ -40,9 +51,8 @@ export class NetworkGossip implements AsyncDisposable {
     }
     // The peer store and dialling are for peers that other peers recommend: see `doPX`, which is off.
     const gossip = makeGossip(parts as GossipSubComponents)
-    // Not an option, but public in the class, 17.x; read when it starts.
-    ;(gossip as unknown as { protocols: string[] }).protocols = [multicodec]
-    await (gossip as unknown as Startable).start()
+    speakOnly(gossip, multicodec)
+    await start(gossip)
     registrar.begin()
     return new NetworkGossip(gossip, registrar)
   }
@@ -53,12 +63,10 @@ export class NetworkGossip implements AsyncDisposable {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    await (this.#gossip as unknown as Startable).stop()
+    await stop(this.#gossip)
     this.#registrar[Symbol.dispose]()
   }
 }
-
-type Startable = { start(): Promise<void>; stop(): Promise<void> }
 
 /** Stands in for libp2p's registrar and connection manager, with the scope's protocols and members. */
 class ScopeRegistrar implements Disposable {

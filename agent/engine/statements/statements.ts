@@ -31,9 +31,9 @@ import { isEnding, type Revocation, type Revocations } from '../../../protocols/
 import { stepTimeouts, withTimeout } from '../../base/abort.ts'
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { TimeSlice } from '../../base/slices.ts'
 import { EarlyPolicyError } from '../credentials/membership.ts'
 import type { Direction } from '../mesh/host.ts'
-import { Turns } from '../mesh/limits/gossip-intake.ts'
 import { BACKLOG_MS_MAX } from '../mesh/liveness.ts'
 import type { NetworkScope } from '../mesh/network-streams.ts'
 import { type Compared, compareWith, RefusedStatements } from './comparison.ts'
@@ -128,7 +128,7 @@ export class Statements implements AsyncDisposable {
   readonly #stalls: Stalls
   readonly #log: Log
   readonly #index = new StatementIndex()
-  readonly #turns = new Turns()
+  readonly #slice = new TimeSlice()
   readonly #peers = new Map<string, Peer>()
   /** Comparisons waiting for a free slot. */
   readonly #queue = new Set<string>()
@@ -467,7 +467,7 @@ export class Statements implements AsyncDisposable {
     const refused: number[] = []
     let taken = 0
     const take = async ([nth, { kind, bytes: given }]: [number, Stated]) => {
-      await this.#turns.take()
+      await this.#slice.turn()
       this.#stopping.signal.throwIfAborted()
       if (this.#index.holds(given)) return
       // Copy it: the received bytes are a view of the frame.

@@ -12,7 +12,7 @@ import { WireError } from '../../../protocols/error.ts'
 import { CreditDecoder, encodeData, encodeGrant, FIRST_CREDIT_BYTES } from '../../../protocols/tunnel/credit.ts'
 import { pushMerged, unpinned } from '../../base/chunks.ts'
 import { parserBytesOf } from '../../base/parser-bytes.ts'
-import { WINDOW_BYTES_MAX } from '../mesh/transports/quick-channel.ts'
+import { WINDOW_BYTES_MAX } from '../mesh/patches/yamux.ts'
 import { resetError, type TunnelStream } from './tunnel-stream.ts'
 
 /** Buffered in each direction before backpressure applies. */

@@ -17,8 +17,8 @@ import { pushMerged } from '../../base/chunks.ts'
 import { parserBytesOf } from '../../base/parser-bytes.ts'
 import { UnreadBytes } from '../../base/unread-bytes.ts'
 import { countBuffer, leaveToFlows } from '../mesh/limits/buffer-totals.ts'
+import { limitWindow, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN } from '../mesh/patches/yamux.ts'
 import { QuicStream } from '../mesh/transports/quic-stream.ts'
-import { limitWindow, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN } from '../mesh/transports/quick-channel.ts'
 
 /** Buffered for the reader before backpressure reaches the peer. */
 const READ_AHEAD_BYTES = 256 * 1024

@@ -8,6 +8,7 @@
  */
 import type { Metrics, MultiaddrConnection } from '@libp2p/interface'
 import type { Sample } from '../../base/metric.ts'
+import { interceptReads } from '../../engine/mesh/patches/message-streams.ts'
 import { Counts } from './counts.ts'
 
 type Group = Partial<Record<string, number | true>>
@@ -142,27 +143,19 @@ export class Libp2pMetrics {
     return { ...SILENT, increment }
   }
 
-  /** Wraps the methods that all of a connection's bytes pass through (AbstractMessageStream, 7.x). A relayed one counts in its carrier. */
+  /** Counts a connection's bytes. Those of a relayed connection count in its carrier. */
   #track(connection: MultiaddrConnection): void {
     if (connection.remoteAddr.toString().includes('/p2p-circuit')) return
-    const raw = connection as unknown as Partial<RawConnection>
-    const { onData, send } = raw
-    if (onData === undefined || send === undefined) return
-    raw.onData = (data) => {
+    interceptReads(connection, (data, read) => {
       this.#received.value += data.byteLength
-      onData.call(raw, data)
-    }
-    // Not `sendData`, which quick-channel.ts replaces after the handshake.
-    raw.send = (data) => {
+      read(data)
+    })
+    const send = connection.send.bind(connection)
+    connection.send = (data) => {
       this.#sent.value += data.byteLength
-      return send.call(raw, data)
+      return send(data)
     }
   }
-}
-
-type RawConnection = {
-  onData: (data: { byteLength: number }) => void
-  send: (data: { byteLength: number }) => boolean
 }
 
 function placeOf({ name, labels, words }: Naming, key: string): Place {

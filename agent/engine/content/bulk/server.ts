@@ -71,8 +71,8 @@ export type BulkServerInit = {
   hostOf?: (peerId: string) => string | undefined
   /** Resolves when more of the peer's input may be processed, so that its cost is charged as it is on streams. */
   turn?: (peerId: string, costMs?: number) => Promise<void>
-  /** Calls `begin` on the address range's turn, and charges strangers for a handshake. Returns a function that cancels it. */
-  handshake?: (range: string, begin: () => void) => () => void
+  /** Calls `begin` in a turn of the strangers' time, and charges for a handshake. Returns a function that cancels it. */
+  handshake?: (begin: () => void) => () => void
   /** Hosts to listen on. */
   hosts: readonly string[]
   port: number
@@ -343,7 +343,7 @@ export class BulkServer implements AsyncDisposable {
     const begin = () => void (socket.destroyed || tls.emit('connection', new MeteredSocket(socket)))
     const { handshake } = this.#init
     if (handshake === undefined) begin()
-    else socket.once('close', handshake(group, begin))
+    else socket.once('close', handshake(begin))
   }
 
   /** Anyone can connect, so handshakes from addresses without an offer go first, then those of strangers. */

@@ -2,7 +2,7 @@
  * With `upload_rate`, limits what strangers get besides content: records, gossip, the DHT's responses and piece lists. It has its own scheduler,
  * because behind the pieces a member's long download would cut this node off from the open network.
  */
-import { type OutputLimit, TURN_BYTES_MAX } from '../../mesh/limits/held-output.ts'
+import { type OutputLimit, TURN_BYTES_MAX } from '../../mesh/limits/output-limit.ts'
 import { Uploads, type UploadsInit } from './uploads.ts'
 
 /** Of `upload_rate`, and on top of it. */

@@ -11,7 +11,7 @@
  * A replaced connection is aborted, and all listeners are notified, before the new one opens.
  *
  * These hooks run after the hello (gate.ts), so a peer that was not admitted can neither replace a connection nor trigger a liveness probe, nor
- * take a place in the queue of the peer that it claims to be. A waiting connection's input is left unread (limits/early-input.ts).
+ * take a place in the queue of the peer that it claims to be. A waiting connection's input is left unread (patches/yamux.ts).
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection, ConnectionGater, MultiaddrConnection, PeerId } from '@libp2p/interface'

@@ -15,6 +15,7 @@ import type { Log } from '../../../base/log.ts'
 import { siteOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
+import { muxerOf, transportOf } from '../patches/connection.ts'
 
 /** Twenty-four of the largest yamux windows. Garbage can triple this, and systemd throttles the agent at 1 GB. */
 export const STRANGERS_BYTES_MAX = 192 * 1024 * 1024
@@ -23,11 +24,6 @@ export const MEMBERS_BYTES_MAX = 256 * 1024 * 1024
 /** Buffers are measured when input arrives, so an idle agent pays nothing, and at most this often. */
 const MEASURE_MS_MIN = 100
 
-/** Private in libp2p's types, but present in 3.x. Only yamux has a channel and a decoder. */
-type Internals = {
-  maConn: MessageStream
-  muxer?: { maConn?: MessageStream; decoder?: { buffer: { byteLength: number } } }
-}
 /** Aborting the holder frees the bytes. */
 type Usage = { holder: Connection | Stream; group: string; bytes: number }
 
@@ -50,9 +46,9 @@ export class BufferTotals {
   watch(connection: Connection): void {
     if (connection.status !== 'open') return
     this.#groups.set(connection, siteOf(groupOf(connection)))
-    const { maConn } = connection as unknown as Internals
-    maConn.addEventListener('close', () => this.#groups.delete(connection), { once: true })
-    maConn.addEventListener('message', () => {
+    const transport = transportOf(connection)
+    transport.addEventListener('close', () => this.#groups.delete(connection), { once: true })
+    transport.addEventListener('message', () => {
       if (performance.now() - this.#measuredMs < MEASURE_MS_MIN) return
       this.#measuredMs = performance.now()
       this.#makeRoom()
@@ -107,8 +103,8 @@ function* surplusOf(usages: readonly Usage[], bytesMax: number): Generator<Usage
 
 /** The connection's own buffers, and each stream's. */
 function usagesOf(connection: Connection, group: string): Usage[] {
-  const { maConn, muxer } = connection as unknown as Internals
-  const ownBytes = bytesOf(maConn) + bytesOf(muxer?.maConn) + (muxer?.decoder?.buffer.byteLength ?? 0)
+  const { maConn: channel, decoder } = muxerOf(connection)
+  const ownBytes = bytesOf(transportOf(connection)) + bytesOf(channel) + (decoder?.buffer.byteLength ?? 0)
   const streams = connection.streams.filter((stream) => !openTunnels.has(stream))
   return [
     { holder: connection, group, bytes: ownBytes },

@@ -15,3 +15,12 @@ export function closedSignal(stream: Stream): AbortSignal {
   onClosed(stream, () => closed.abort(new WireError('closed', 'the stream has closed')))
   return closed.signal
 }
+
+/**
+ * Drops a stream's unread input when the stream closes. The input can no longer be answered, and no limit counts it, so
+ * a peer could leave any amount behind by resetting its streams.
+ */
+export function dropInputOnClose(stream: Stream): void {
+  // On a closed stream, an abort only empties the buffer.
+  onClosed(stream, () => stream.readBufferLength > 0 && stream.abort(new WireError('closed', 'the stream has closed')))
+}

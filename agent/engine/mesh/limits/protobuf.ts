@@ -19,7 +19,7 @@ const UINT64: Field = { varintBytesMax: 10 }
 export const BYTES: Field = {}
 /** A peer id, message id or DHT key; ours take about 40 bytes. */
 export const ID: Field = { bytesMax: 256 }
-/** See public-keys.ts. */
+/** See patches/public-keys.ts. */
 export const PUBLIC_KEY: Field = { bytesMax: 36 }
 
 /** The longest DNS name with a port, a relay and a peer id takes 346 bytes. */

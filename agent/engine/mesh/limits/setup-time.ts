@@ -2,6 +2,7 @@
 import type { MessageStream } from '@libp2p/interface'
 import { WireError } from '../../../../protocols/error.ts'
 import { cpuMs } from '../../../base/slices.ts'
+import { interceptEvents, interceptReads } from '../patches/message-streams.ts'
 
 /** A setup takes about ten, and the longest message of the hello would add 66 in segments of 536 bytes. Slowness adds none. */
 const READS_MAX = 128
@@ -9,9 +10,6 @@ const READS_MAX = 128
 const EARLY_READS_MAX = 12
 /** Charged for each read on top of the measured time, for the system call and the buffer. */
 const READ_MS = 0.02
-
-/** Not in libp2p's interface, but every transport passes its input to it. */
-type Reading = MessageStream & { onData(data: unknown): void }
 
 /** One callback may deliver the input of several connections. Its time is counted once, for the first. */
 let isMeasuring = false
@@ -26,25 +24,21 @@ export class SetupTime {
   /** Aborts the connection if it takes too many reads, including those that are only buffered while it waits. */
   constructor(raw: MessageStream) {
     this.#raw = raw
-    const reading = raw as Reading
-    const onData = reading.onData.bind(raw)
-    reading.onData = (data) => {
+    interceptReads(raw, (data, read) => {
       const readsMax = this.#done === undefined ? EARLY_READS_MAX : READS_MAX
-      if (this.#isOver || ++this.#reads <= readsMax) onData(data)
+      if (this.#isOver || ++this.#reads <= readsMax) read(data)
       else raw.abort(new WireError('too-large', 'the handshake arrived in too many pieces'))
-    }
+    })
   }
 
   /** Starts measuring. Calls `done` when the connection has closed or `end` was called, unless it was waived. */
   begin(done: (workedMs: number) => void): void {
     const raw = this.#raw
     this.#done = done
-    // A listener would consume input that is meant for the next one.
-    const dispatch = raw.dispatchEvent.bind(raw)
-    raw.dispatchEvent = (event) => {
+    interceptEvents(raw, (event, dispatch) => {
       this.#measure()
       return dispatch(event)
-    }
+    })
     raw.addEventListener('close', () => this.end(), { once: true })
     this.#measure()
   }

@@ -1,8 +1,9 @@
 /** Limits what a peer may send on the streams of libp2p's own protocols (DHT, identify, ping), in both requests and responses. */
-import { type Stream, StreamMessageEvent, type StreamMiddleware } from '@libp2p/interface'
+import type { Stream, StreamMiddleware } from '@libp2p/interface'
 import { hexOf } from '../../../../protocols/hex.ts'
 import { mergeTail } from '../../../base/chunks.ts'
 import { decodable, PEER_ADDRESSES_MAX } from '../addresses.ts'
+import { filterInput } from '../patches/message-streams.ts'
 import { closedSignal } from './closed-streams.ts'
 import {
   ADDRESS,
@@ -22,6 +23,7 @@ import type { StrangersTime } from './strangers-time.ts'
 
 export const KAD_PROTOCOL = '/undernet/kad/1'
 const IDENTIFY_PROTOCOL = '/ipfs/id/1.0.0'
+const PUSH_PROTOCOL = '/ipfs/id/push/1.0.0'
 
 /** The library accepts 4 MiB, which may hold two million peers. A typical response takes 3 KB. */
 const KAD_BYTES_MAX = 128 * 1024
@@ -78,11 +80,9 @@ type Limits = { bytesMax: number; inbound?: Shape; outbound?: Shape }
 const LIMITS = new Map<string, Limits>([
   [KAD_PROTOCOL, { bytesMax: KAD_BYTES_MAX, inbound: KAD_REQUEST, outbound: KAD_RESPONSE }],
   [IDENTIFY_PROTOCOL, { bytesMax: IDENTIFY_BYTES_MAX, outbound: IDENTIFY }],
-  ['/ipfs/id/push/1.0.0', { bytesMax: IDENTIFY_BYTES_MAX, inbound: IDENTIFY }],
+  [PUSH_PROTOCOL, { bytesMax: IDENTIFY_BYTES_MAX, inbound: IDENTIFY }],
   ['/ipfs/ping/1.0.0', { bytesMax: PING_BYTES_MAX }],
 ])
-
-type Data = StreamMessageEvent['data']
 
 export type KadPeer = { id: Uint8Array; multiaddrs: Uint8Array[] }
 
@@ -118,75 +118,19 @@ function distinctNames(protocols: readonly Uint8Array[]): Uint8Array[] {
   return [...new Map(ascii.map((name) => [hexOf(name), name])).values()]
 }
 
-export type Strangers = Pick<StrangersTime, 'hold' | 'turn'>
+export type Strangers = Pick<StrangersTime, 'turn'>
 
 /** The middleware that enforces a protocol's limits, in a new list each time. */
 export function inputGuards(protocol: string, strangers: Strangers): StreamMiddleware[] {
   const limits = LIMITS.get(protocol)
   if (limits === undefined) return []
-  const guard: StreamMiddleware = (stream, connection, next) => {
-    // Inbound streams are held already.
-    if (limits[stream.direction] === KAD_RESPONSE) strangers.hold(stream, connection)
-    if (limits[stream.direction] === IDENTIFY) processInTurn(stream, () => strangers.turn(connection))
-    next(guarded(stream, limits), connection)
-  }
-  // Other handlers wait for input, and so for a turn. On QUIC, the negotiation's turn has ended by now.
-  const answerInTurn: StreamMiddleware = async (stream, connection, next) => {
+  const guard: StreamMiddleware = (stream, connection, next) => next(guarded(stream, limits), connection)
+  const startInTurn: StreamMiddleware = async (stream, connection, next) => {
     if (stream.direction === 'inbound') await strangers.turn(connection, 0, closedSignal(stream))
     next(stream, connection)
   }
-  return protocol === IDENTIFY_PROTOCOL ? [guard, answerInTurn] : [guard]
-}
-
-/** Identify closes the stream before it processes the messages, however the peer ended them. If that fails, it aborts the stream and goes on, unless that throws too. */
-function processInTurn(stream: Stream, turn: () => Promise<void>): void {
-  const [close, abort] = [stream.close.bind(stream), stream.abort.bind(stream)]
-  const giveUp = (refusal: unknown): never => {
-    stream.abort = (error) => {
-      abort(error)
-      if (error !== refusal) return
-      stream.abort = abort
-      throw error
-    }
-    throw refusal
-  }
-  stream.close = async (options) => {
-    try {
-      await close(options)
-    } finally {
-      await turn().catch(giveUp)
-    }
-  }
-}
-
-/** Checks data on delivery rather than on arrival, because some may be buffered already. If `check` throws, the stream is reset. */
-export function checkInput(stream: Stream, check: (data: Data) => void): void {
-  filterInput(stream, (data) => {
-    check(data)
-    return data
-  })
-}
-
-/** As `checkInput`, but the reader gets what `filter` returns. */
-function filterInput(stream: Stream, filter: (data: Data) => Data): void {
-  const dispatch = stream.dispatchEvent.bind(stream)
-  // Aborting has no effect on a closed stream, which may still hold data.
-  let hasFailed = false
-  stream.dispatchEvent = (event) => {
-    if (event.type !== 'message') return dispatch(event)
-    if (hasFailed) return false
-    const { data } = event as StreamMessageEvent
-    let passed: Data
-    try {
-      passed = filter(data)
-    } catch (error) {
-      hasFailed = true
-      stream.abort(error as Error)
-      return false
-    }
-    if (passed === data) return dispatch(event)
-    return passed.byteLength === 0 || dispatch(new StreamMessageEvent(passed))
-  }
+  // The DHT takes a turn for each request instead, and a ping costs no more than reading it.
+  return protocol === IDENTIFY_PROTOCOL || protocol === PUSH_PROTOCOL ? [guard, startInTurn] : [guard]
 }
 
 function guarded(stream: Stream, limits: Limits): Stream {

@@ -6,6 +6,7 @@
  */
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { withPeer } from '../addresses.ts'
+import { sample } from './sample.ts'
 
 /** Twice the connection manager's candidates, at up to 3 KB each. The source with the most loses its oldest. */
 const CLAIMS_MAX = 2_048
@@ -59,7 +60,10 @@ export class Hearsay {
     const bare = (address: Multiaddr | string) => String(address).replace(`/p2p/${peerId}`, '')
     const claimed = new Set([...byLan, ...byPeers].flatMap(({ texts }) => texts.map(bare)))
     const unclaimed = [...new Set(others.map(bare))].filter((address) => !claimed.has(address))
-    const drawn = [...draw(byLan).map(({ texts }) => ({ source: LAN, texts })), ...draw(byPeers)]
+    const drawn = [
+      ...sample(byLan, SOURCES_MAX).map(({ texts }) => ({ source: LAN, texts })),
+      ...sample(byPeers, SOURCES_MAX),
+    ]
     if (unclaimed.length > 0) drawn.push({ source: UNKNOWN, texts: unclaimed })
     return drawn.map(({ source, texts }) => ({
       source,
@@ -108,12 +112,4 @@ class ClaimTable {
     if (claims.size === 0) this.#claims.delete(peerId)
     if (named?.size === 0) this.#named.delete(source)
   }
-}
-
-function draw(claims: readonly Noted[]): Noted[] {
-  return claims
-    .map((claim) => ({ claim, rank: Math.random() }))
-    .sort((a, b) => a.rank - b.rank)
-    .slice(0, SOURCES_MAX)
-    .map(({ claim }) => claim)
 }

@@ -4,7 +4,7 @@ import type { Stream } from '@libp2p/interface'
 import { onDrained } from '../../../../protocols/drained.ts'
 import { PAUSED_BYTES_MAX } from '../../../../protocols/frame.ts'
 import { countBuffer } from '../limits/buffer-totals.ts'
-import { limitWindow } from '../transports/quick-channel.ts'
+import { limitWindow } from '../patches/yamux.ts'
 
 type Side = Pick<
   Stream,

@@ -2,11 +2,12 @@
  * Keeps a flood of TCP connections from libp2p, where each costs about 2 ms even if it says nothing. A few address ranges could otherwise fill the kernel's
  * queue for everybody. A socket is passed on only when its first bytes arrive, and only within a budget.
  */
-import type { Server, Socket } from 'node:net'
+import type { Socket } from 'node:net'
 import { performance } from 'node:perf_hooks'
 import type { Transport } from '@libp2p/interface'
 import { rangeOf, siteOf } from '../addresses.ts'
 import { siteBudget } from '../limits/site-budget.ts'
+import { interceptAccepts } from '../patches/tcp.ts'
 
 /** For all sites (/24, /48) together. More than can get handshakes. */
 export const ACCEPTS = { burst: 2_048, everyMs: 10 }
@@ -39,21 +40,15 @@ export function withAcceptLimit<Components>(
     const create = transport.createListener.bind(transport)
     transport.createListener = (options) => {
       const listener = create(options)
-      // Private in the library's types (11.x).
-      const { server } = listener as unknown as { server: Server }
-      const handlers = server.listeners('connection') as ((socket: Socket) => void)[]
-      const pass = (socket: Socket) => {
-        for (const handler of handlers) handler(socket)
-      }
       const silent = { familiar: new Silent(), other: new Silent() }
-      server.removeAllListeners('connection').on('connection', (socket) => {
+      interceptAccepts(listener, (socket, pass) => {
         const host = socket.remoteAddress
         if (host === undefined) return void socket.destroy()
         const range = rangeOf(host)
         const kind = known.isFamiliar(range) ? 'familiar' : 'other'
         silent[kind].whenSpoken(socket, siteOf(range), () => {
           const weight = kind === 'other' && isSaturated() ? SATURATED.weight : 1
-          if ((known.isFamiliarHost(host) && hostBudget(host)) || budgets[kind](host, weight)) pass(socket)
+          if ((known.isFamiliarHost(host) && hostBudget(host)) || budgets[kind](host, weight)) pass()
           else socket.destroy()
         })
       })

@@ -17,10 +17,11 @@ import type { Log } from '../../../base/log.ts'
 import { byReach, hostIn, peerIdIn, withPeer } from '../addresses.ts'
 import { duplicateOf } from '../admission/duplicates.ts'
 import { refusalIn } from '../admission/refusals.ts'
+import { dialBeside } from '../patches/libp2p.ts'
 import { DialLimit } from '../peering/dial-limit.ts'
 import type { Hearsay } from '../peering/hearsay.ts'
 import { isRelayed } from '../relay/relay-transport.ts'
-import { ADDRESSES_PER_PEER_MAX, DIAL_ADDRESS_MS_MAX, DIALS_MAX, dialBeside, type Services } from '../stack.ts'
+import { ADDRESSES_PER_PEER_MAX, DIAL_ADDRESS_MS_MAX, DIALS_MAX, type Services } from '../stack.ts'
 import { isQuic } from './quic.ts'
 
 /** For a dial whose caller set no narrower limit: several addresses, at DIAL_ADDRESS_MS each. */

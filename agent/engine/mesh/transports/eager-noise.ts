@@ -14,7 +14,7 @@ import type {
 } from '@libp2p/interface'
 import { WireError } from '../../../../protocols/error.ts'
 import { encodeFrame } from '../../../../protocols/frame.ts'
-import { WORD_BYTES_MAX } from '../limits/negotiation.ts'
+import { WORD_BYTES_MAX } from '../patches/negotiation.ts'
 import { Prelude } from './prelude.ts'
 
 /** What the listener answers, and what the dialler proposed. */

@@ -15,7 +15,7 @@ import {
 } from '@libp2p/interface'
 import { untilAborted } from '../../../base/abort.ts'
 import { countBuffer } from '../limits/buffer-totals.ts'
-import { isRoom } from '../limits/stream-room.ts'
+import { hasRoomForStream } from '../limits/stream-counts.ts'
 import type { QuicConnection } from './quic-connection.ts'
 import { QuicInput } from './quic-input.ts'
 import { type NativeStream, QuicStream, STREAM_WINDOW_BYTES } from './quic-stream.ts'
@@ -167,7 +167,7 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
           await this.#wait(turn)
           if (this.status === 'closed') return
         }
-        const isTaken = isRoom(this.streams)
+        const isTaken = hasRoomForStream(this.streams)
         const stream = this.#add(native, 'inbound')
         if (isTaken) this.safeDispatchEvent('stream', { detail: stream })
         else stream.abort(new Error('too many streams'))

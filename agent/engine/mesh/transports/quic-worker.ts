@@ -4,9 +4,8 @@
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { parentPort, workerData } from 'node:worker_threads'
-// The package does not export this file.
-import * as napi from '../../../../node_modules/@chainsafe/libp2p-quic/dist/src/napi.js'
 import { giveBack, processHeap } from '../../../linux/memory.ts'
+import { native } from '../patches/quic.ts'
 
 /** A closed connection keeps 200 KB and its unread input until it is collected, and V8 does not know that size. */
 const COLLECT_AFTER_MS = 250
@@ -50,10 +49,10 @@ export type QuicOperations = typeof operations
 export type QuicRequest = [call: number, operation: keyof QuicOperations, ...args: unknown[]]
 export type QuicResponse = { call: number; value?: unknown; error?: string }
 
-const config: unknown = new napi.QuinnConfig(workerData)
+const config: unknown = new native.QuinnConfig(workerData)
 const heap = processHeap()
 const servers = new Map<number, { native: Server; handshakes: number }>()
-/** By `napi.SocketFamily`. */
+/** By `native.SocketFamily`. */
 const clients = new Map<number, Client>()
 const connections = new Map<number, { native: Connection; streams: Map<number, Stream> }>()
 let count = 0
@@ -61,7 +60,7 @@ let isCollectionDue = false
 
 const operations = {
   listen(host: string, port: number): { server: number; port: number } {
-    const server: Server = new napi.Server(config, host, port)
+    const server: Server = new native.Server(config, host, port)
     servers.set(++count, { native: server, handshakes: 0 })
     return { server: count, port: server.port() }
   },
@@ -168,7 +167,7 @@ async function respond([call, operation, ...args]: QuicRequest): Promise<void> {
 
 function clientFor(host: string): Client {
   const family = host.includes(':') ? 1 : 0
-  const client: Client = clients.get(family) ?? new napi.Client(config, family)
+  const client: Client = clients.get(family) ?? new native.Client(config, family)
   clients.set(family, client)
   return client
 }

@@ -31,7 +31,8 @@ import type { Log } from '../../../base/log.ts'
 import type { TakenPorts } from '../../../linux/sockets/taken-ports.ts'
 import { peerIdIn, rangeOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
-import { STREAMS_MAX } from '../limits/stream-room.ts'
+import { STREAMS_MAX } from '../limits/stream-counts.ts'
+import { transportOf } from '../patches/connection.ts'
 import { QuicConnection } from './quic-connection.ts'
 import { LEFTOVERS, QuicFilter } from './quic-filter.ts'
 import { Leftovers, UnreadLeftovers } from './quic-leftovers.ts'
@@ -114,13 +115,12 @@ export class Quic implements AsyncDisposable {
 
   /** Undefined where there is no native code for this platform. */
   static async load(init: QuicInit): Promise<Quic | undefined> {
-    try {
-      // This also keeps the native code loaded while threads come and go.
-      await import('../../../../node_modules/@chainsafe/libp2p-quic/dist/src/napi.js')
-    } catch (error) {
-      init.log.warn({ reason: reasonOf(error) }, 'quic.load_failed')
-      return undefined
-    }
+    // This also keeps the native code loaded while threads come and go.
+    const loaded = await import('../patches/quic.ts').catch((error: unknown) =>
+      init.log.warn({ reason: reasonOf(error) }, 'quic.load_failed'),
+    )
+    if (loaded === undefined) return undefined
+    loaded.checkNativeQuic()
     return new Quic(init)
   }
 
@@ -175,7 +175,7 @@ export class Quic implements AsyncDisposable {
 
   /** Whether a connection was hole-punched. */
   isPunched(connection: Connection): boolean {
-    return this.#punched.has((connection as unknown as { maConn: MultiaddrConnection }).maConn)
+    return this.#punched.has(transportOf(connection))
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

@@ -3,7 +3,6 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { noise } from '@chainsafe/libp2p-noise'
-import { yamux } from '@chainsafe/libp2p-yamux'
 import type { Stream } from '@libp2p/interface'
 import { tcp } from '@libp2p/tcp'
 import type { Multiaddr } from '@multiformats/multiaddr'
@@ -25,13 +24,12 @@ import { BlobIndex } from '../../../../agent/engine/content/store/blob-index.ts'
 import { Blobs } from '../../../../agent/engine/content/store/blobs.ts'
 import { PieceLists } from '../../../../agent/engine/content/store/piece-lists.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../../agent/engine/credentials/keys/node-key.ts'
-import { heldUntilOpen } from '../../../../agent/engine/mesh/limits/early-input.ts'
-import { roomed } from '../../../../agent/engine/mesh/limits/stream-room.ts'
 import { type Database, openDatabase } from '../../../../agent/engine/state/database.ts'
 import { fromHex } from '../../../../protocols/hex.ts'
 import { signList } from '../../../../protocols/pieces/list-statement.ts'
 import { PieceHasher } from '../../../../protocols/pieces/tree.ts'
 import { SOON_MS_MAX, stopwatch } from '../../../support/waiting.ts'
+import { agentsYamux } from '../mesh/agents-yamux.ts'
 
 export const never = new AbortController().signal
 
@@ -62,7 +60,7 @@ export class Peer implements AsyncDisposable {
       addresses: { listen: ['/ip4/127.0.0.1/tcp/0'] },
       transports: [tcp()],
       connectionEncrypters: [noise()],
-      streamMuxers: [heldUntilOpen(roomed(yamux()))],
+      streamMuxers: [agentsYamux],
       connectionManager: { inboundConnectionThreshold: 1_000 },
     })
     return new Peer(node, key, known)

@@ -41,6 +41,7 @@ class Crowd {
       remoteAddr: multiaddr(`/ip4/${host}/tcp/1`),
       direction,
       status: 'open',
+      maConn: {},
       timeline: { open: this.connections.length },
       streams: isBusy ? [{ protocol: '/undernet/pieces/1' }] : [],
       close: async () => {

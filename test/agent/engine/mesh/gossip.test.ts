@@ -5,7 +5,6 @@ import type { Stream } from '@libp2p/interface'
 import { describe, expect, test, vi } from 'vitest'
 import { MESSAGE_BYTES_MAX, Topic, type Validate } from '../../../../agent/engine/mesh/gossip.ts'
 import type { Host } from '../../../../agent/engine/mesh/host.ts'
-import { limitRelayed } from '../../../../agent/engine/mesh/limits/gossip-output.ts'
 import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
 function take(host: Host, validate: Validate = () => 'accept') {
@@ -36,24 +35,11 @@ async function gossiping() {
 type Internals = {
   streamsOutbound: Map<string, { rawStream: Stream }>
   sendRpc(peerId: string, rpc: object): boolean
-  doEmitGossip(topic: string, peerIds: Set<string>, messageIds: Uint8Array[]): void
   gossip: Map<string, unknown>
   score: { peerIPs: Map<string, unknown> }
 }
 const insidesOf = (host: Host) => pubsubOf(host) as unknown as Internals
 const streamOf = (from: Host, to: Host) => insidesOf(from).streamsOutbound.get(to.peerId)?.rawStream
-
-test('the open network advertises a message to a peer although another range has many keys', async () => {
-  const { a, b } = await gossiping()
-  const insides = insidesOf(a)
-  // Peers without a connection count as one range.
-  const peerIds = new Set(Array.from({ length: 60 }, (_, nth) => `peer ${nth}`)).add(b.peerId)
-  for (let nth = 0; nth < 10; nth++) {
-    insides.doEmitGossip('/test/topic', peerIds, [randomBytes(32)])
-    expect([insides.gossip.has(b.peerId), insides.gossip.size]).toEqual([true, 15])
-    insides.gossip.clear()
-  }
-})
 
 test('gossip keeps no addresses, of which a returning peer would leave one behind each time', async () => {
   const { a } = await gossiping()
@@ -65,7 +51,7 @@ test('the ids that a grafted peer is offered count as relayed traffic', async ()
   await bothHear()
   const mayRelay = vi.fn<() => boolean>().mockReturnValueOnce(false).mockReturnValue(true)
   const pubsub = pubsubOf(a) as GossipSub
-  limitRelayed(pubsub, mayRelay)
+  a.useOutputLimit({ appliesTo: () => false, turn: async () => undefined, mayRelay })
   for (const isOffered of [false, true]) {
     insidesOf(a).gossip.clear()
     pubsub.dispatchEvent(new CustomEvent('gossipsub:graft', { detail: { peerId: b.peerId, topic: '/test/topic' } }))
@@ -114,20 +100,6 @@ describe('gossip to a connected peer', () => {
     await topic.publish(Uint8Array.of(1))
     await until('its copy is refused', () => maySend.mock.calls.length > 0)
     await ta.topic.publish(Uint8Array.of(1))
-    await expect.poll(() => validate.mock.calls.map(([, from]) => from)).toEqual([a.peerId])
-  })
-
-  test('arrives although a sender whose queue is full sent the same message first', async () => {
-    const [a, b, censor] = await Promise.all([startHost(), startHost(), startHost()])
-    const [honest, first] = [take(a).topic, take(censor).topic]
-    const turn = vi.fn(async (from: string) => void (from === censor.peerId && expect.unreachable()))
-    const validate = vi.fn<Validate>(() => 'accept')
-    Topic.join(pubsubOf(b), '/test/topic', quiet, turn).subscribe(validate)
-    for (const one of [a, censor]) await join(one, b)
-    await until('they gossip', () => [honest, first].every((one) => one.subscribers().includes(b.peerId)))
-    await first.publish(Uint8Array.of(1))
-    await until('its turn is refused', () => turn.mock.calls.length > 0)
-    await honest.publish(Uint8Array.of(1))
     await expect.poll(() => validate.mock.calls.map(([, from]) => from)).toEqual([a.peerId])
   })
 

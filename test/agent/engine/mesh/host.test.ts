@@ -9,7 +9,6 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../../agent/engine/credentials/keys/node-key.ts'
 import type { Host } from '../../../../agent/engine/mesh/host.ts'
-import { StrangersTime } from '../../../../agent/engine/mesh/limits/strangers-time.ts'
 import { Liveness } from '../../../../agent/engine/mesh/liveness.ts'
 import { TakenPorts } from '../../../../agent/linux/sockets/taken-ports.ts'
 import { Frames } from '../../../../protocols/frame.ts'
@@ -338,17 +337,17 @@ describe('strangers', () => {
     ['/undernet/kad/1', Buffer.concat([Buffer.from([0x08, 4, 0x12, 32]), randomBytes(32)])],
   ])('no deadline keeps a finished stream of %s in memory', async (protocol, request) => {
     const [a, b] = await Promise.all([startHost(), startHost()])
+    using watch = vi.spyOn(Liveness.prototype, 'watch')
     await join(a, b)
+    await until('both have the connection', () => watch.mock.calls.length === 2)
     // These deadlines never pass, and the spy keeps them as their timers would.
     using _deadlines = vi.spyOn(AbortSignal, 'timeout').mockImplementation(() => new AbortController().signal)
-    using hold = vi.spyOn(StrangersTime.prototype, 'hold')
     const frames = new Frames(await a.openStream(b.peerId, protocol, soon()))
     await frames.write(request, soon())
     expect((await frames.read(soon()))?.byteLength).toBeGreaterThan(0)
-    const served = hold.mock.calls.flatMap(([stream]) =>
-      stream.direction === 'inbound' && stream.protocol === protocol ? new WeakRef(stream) : [],
-    )
-    hold.mockClear()
+    const served = watch.mock.calls
+      .flatMap(([{ streams }]) => streams)
+      .flatMap((stream) => (stream.direction === 'inbound' && stream.protocol === protocol ? new WeakRef(stream) : []))
     await frames.close(soon())
     await expect.poll(() => served.map(isCollected)).toEqual([true])
   })

@@ -4,17 +4,15 @@ import { once } from 'node:events'
 import { type AddressInfo, createServer, type Socket } from 'node:net'
 import { Writable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
-import { noise } from '@chainsafe/libp2p-noise'
-import { yamux } from '@chainsafe/libp2p-yamux'
 import type { Libp2p, Stream } from '@libp2p/interface'
 import { tcp } from '@libp2p/tcp'
 import { createLibp2p } from 'libp2p'
 import { describe, expect, onTestFinished, test, vi } from 'vitest'
-import { noiseCrypto } from '../../../../agent/engine/mesh/transports/noise-cipher.ts'
-import { quick, thrifty } from '../../../../agent/engine/mesh/transports/quick-channel.ts'
+import { patchedNoise } from '../../../../agent/engine/mesh/patches/noise.ts'
 import { steadySocket } from '../../../../agent/engine/tunnels/steady-socket.ts'
 import { TunnelStream } from '../../../../agent/engine/tunnels/tunnel-stream.ts'
 import { soon } from '../../../support/waiting.ts'
+import { agentsYamux } from '../mesh/agents-yamux.ts'
 import { join, LOOPBACK, startHost as startAgentHost, until } from '../mesh/nodes.ts'
 
 const KIB = 1024
@@ -221,8 +219,8 @@ async function startHost(): Promise<Libp2p> {
   const node = await createLibp2p({
     addresses: { listen: [LOOPBACK] },
     transports: [tcp()],
-    connectionEncrypters: [quick(noise({ crypto: noiseCrypto }))],
-    streamMuxers: [thrifty(yamux())],
+    connectionEncrypters: [patchedNoise],
+    streamMuxers: [agentsYamux],
     connectionMonitor: { enabled: false },
     connectionGater: { denyDialMultiaddr: () => false },
   })

@@ -337,7 +337,7 @@ describe('at the limit', () => {
   })
 })
 
-test("handshakes wait for their address range's turn, except one for each offer to a member", async () => {
+test('handshakes wait for a turn, except one for each offer to a member', async () => {
   const accepted = Promise.withResolvers<(stream: Stream, peerId: string) => Promise<void> | void>()
   const waiting = new Set<() => void>()
   await using _bulk = await BulkServer.start({
@@ -348,7 +348,7 @@ test("handshakes wait for their address range's turn, except one for each offer 
     },
     isMember: (peerId) => peerId === 'member',
     hostOf: () => '127.0.0.1',
-    handshake: (_range, begin) => {
+    handshake: (begin) => {
       waiting.add(begin)
       return () => void waiting.delete(begin)
     },

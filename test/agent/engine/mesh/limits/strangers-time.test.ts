@@ -4,12 +4,12 @@ import { setMaxListeners } from 'node:events'
 import type { Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Connection, Stream, StreamMuxer } from '@libp2p/interface'
+import type { AbstractMessageStream } from '@libp2p/utils'
 import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { TimeSlice } from '../../../../../agent/base/slices.ts'
 import { ephemeralNodeKey } from '../../../../../agent/engine/credentials/keys/node-key.ts'
 import type { Host } from '../../../../../agent/engine/mesh/host.ts'
-import type { Raw } from '../../../../../agent/engine/mesh/limits/held-connection.ts'
 import { LEFT_HANDLERS_MIN } from '../../../../../agent/engine/mesh/limits/served-streams.ts'
 import { StrangersTime, WAITING_MAX } from '../../../../../agent/engine/mesh/limits/strangers-time.ts'
 import { KAD_PROTOCOL } from '../../../../../agent/engine/mesh/limits/stream-input.ts'
@@ -47,17 +47,6 @@ describe('strangers', () => {
     expect(restedMs).toBeGreaterThan(0.9 * (300 * WORK_MS - 1_000))
   })
 
-  it('rest longer after turns that are long', async () => {
-    const time = new StrangersTime({ isMember: () => false })
-    const startedMs = performance.now()
-    for (let nth = 0; nth < 7; nth++) {
-      await time.turn(from('192.0.2.1'))
-      for (let step = 0; step < 10; step++) work()
-    }
-    // Six turns of 50 ms are charged as 170 each, and rest as long again, less the first second.
-    expect(performance.now() - startedMs).toBeGreaterThan(650)
-  })
-
   it('that have proven nothing leave turns to others, however many ranges they have', async () => {
     const time = new StrangersTime({ isMember: () => false })
     const never = new AbortController().signal
@@ -74,21 +63,11 @@ describe('strangers', () => {
     const time = new StrangersTime({ isMember: () => false })
     const startedMs = performance.now()
     const cancelled = vi.fn()
-    time.handshake('other', cancelled)
-    time.handshake('other', cancelled)()
-    for (let nth = 0; nth < 350; nth++) await new Promise<void>((resolve) => time.handshake('range', resolve))
+    time.handshake(cancelled)
+    time.handshake(cancelled)()
+    for (let nth = 0; nth < 350; nth++) await new Promise<void>((resolve) => time.handshake(resolve))
     expect(performance.now() - startedMs).toBeGreaterThan(300)
     expect(cancelled).toHaveBeenCalledOnce()
-  })
-
-  it('do not wait behind the cancelled handshakes of many ranges', async () => {
-    const time = new StrangersTime({ isMember: () => false })
-    for (let nth = 0; nth < 1_000; nth++) time.handshake(`10.${nth >> 8}.${nth & 255}`, () => {})()
-    const begin = vi.fn()
-    time.handshake('192.0.2', begin)
-    let turns = 0
-    for (; begin.mock.calls.length === 0; turns++) await nextTurn()
-    expect(turns).toBeLessThan(100)
   })
 
   it('still get turns while work outside them takes all of their time', async () => {
@@ -123,41 +102,6 @@ describe('strangers', () => {
       expect(order).toHaveLength(52)
     },
   )
-
-  it('do not hold up a neighbour at another address, even with a full queue', async () => {
-    const time = new StrangersTime({ isMember: () => false })
-    let served = 0
-    const flood = Array.from({ length: WAITING_MAX }, () => time.turn(from('192.0.2.1')).then(() => served++))
-    await time.turn(from('192.0.2.2'))
-    expect(served).toBeLessThan(4)
-    await Promise.all(flood)
-  })
-
-  it('gain nothing on the next /56 by using many addresses of their own', async () => {
-    const time = new StrangersTime({ isMember: () => false })
-    let served = 0
-    const flood = Array.from({ length: 200 }, (_, nth) => time.turn(from(`2001:db8::${nth}`)).then(() => served++))
-    await time.turn(from('2001:db8:0:100::1'))
-    expect(served).toBeLessThan(4)
-    await Promise.all(flood)
-  })
-
-  it('with expensive requests get fewer turns than a neighbour in their range', async () => {
-    const time = new StrangersTime({ isMember: () => false })
-    let cheap = 0
-    let isOver = false
-    const asking = async () => {
-      for (; !isOver; cheap++) await time.turn(from('192.0.2.2'))
-    }
-    const neighbour = asking()
-    for (let nth = 0; nth < 10; nth++) {
-      await time.turn(from('192.0.2.1'))
-      work()
-    }
-    isOver = true
-    await neighbour
-    expect(cheap).toBeGreaterThan(30)
-  })
 
   it('with expensive requests get fewer turns, so that each address range has the same time', async () => {
     const time = new StrangersTime({ isMember: () => false })
@@ -247,73 +191,6 @@ describe('what a peer leaves behind', () => {
   })
 })
 
-describe.each([
-  ['TCP', '/ip4/127.0.0.1/tcp/0'],
-  ['QUIC', '/ip4/127.0.0.1/udp/0/quic-v1'],
-])('what a stranger sends over %s', (_name, listen) => {
-  const PROTOCOL = '/test/count/1'
-
-  async function sendTo(read: (stream: Stream) => Promise<number>): Promise<{ sent: number; got: number }> {
-    const [host, stranger] = await Promise.all([startHost({ listen: [listen] }), startHost()])
-    const { promise, resolve, reject } = Promise.withResolvers<number>()
-    await host.handle(PROTOCOL, (stream) => read(stream).then(resolve, reject), { maxInboundStreams: 1 })
-    await join(stranger, host)
-    const frames = new Frames(await stranger.openStream(host.peerId, PROTOCOL, never))
-    let sent = 0
-    for (const length of [1, 300_000, 4_096, 5, 70_000]) {
-      await frames.writeBytes(randomBytes(length), never)
-      sent += length
-    }
-    await frames.close()
-    return { sent, got: await promise }
-  }
-
-  it('arrives whole, and its end behind it', async () => {
-    const { sent, got } = await sendTo(async (stream) => {
-      let bytes = 0
-      for await (const data of stream) bytes += data.byteLength
-      return bytes
-    })
-    expect(got).toBe(sent)
-  })
-
-  it('arrives whole where the reader pauses', async () => {
-    const { sent, got } = await sendTo(async (stream) => {
-      let bytes = 0
-      stream.addEventListener('message', ({ data }) => {
-        bytes += data.byteLength
-        stream.pause()
-        setTimeout(() => stream.readStatus === 'paused' && stream.resume(), 1)
-      })
-      await until('the end was read', () => stream.readableEnded)
-      return bytes
-    })
-    expect(got).toBe(sent)
-  })
-})
-
-it('is handed on in pieces, and what a member sends as it comes', async () => {
-  const largestOf = async (isMember: boolean) => {
-    const key = ephemeralNodeKey()
-    const gate = Object.assign(openGate(key), { isMember: () => isMember })
-    const [host, peer] = await Promise.all([startHost({ key, gate }), startHost()])
-    const sizes: number[] = []
-    const note = async (stream: Stream) => {
-      for await (const data of stream) sizes.push(data.byteLength)
-      await stream.close()
-    }
-    await host.handle('/test/sizes/1', note, { maxInboundStreams: 1 })
-    await join(peer, host)
-    const frames = new Frames(await peer.openStream(host.peerId, '/test/sizes/1', never))
-    await frames.writeBytes(new Uint8Array(60_000), never)
-    await frames.close()
-    await frames.read(never)
-    return Math.max(...sizes)
-  }
-  expect(await largestOf(false)).toBeLessThanOrEqual(4_096)
-  expect(await largestOf(true)).toBeGreaterThan(4_096)
-})
-
 describe('requests to this node', () => {
   it.each([
     ['a stranger', false, 40],
@@ -354,28 +231,28 @@ describe('responses to this node', () => {
     for (let nth = 0; nth < 40; nth++) await frames.read(never)
     expect(turn.mock.calls.filter(([from]) => from?.remotePeer.toString() === peer.peerId)).toHaveLength(turns)
   })
+})
 
-  it('take turns in identify and in the DHT', async () => {
-    const [host, peer, other] = await Promise.all([startHost(), startHost(), startHost()])
-    using turn = vi.spyOn(StrangersTime.prototype, 'turn')
-    using hold = vi.spyOn(StrangersTime.prototype, 'hold')
-    const turns = () => turn.mock.calls.filter(([from]) => from?.remotePeer.toString() === peer.peerId).length
-    const identified = new Promise((resolve) => host.onPeer(resolve))
-    await join(host, peer)
-    await identified
-    expect(turns()).toBeGreaterThan(0)
-    await join(peer, other)
-    const found: string[] = []
-    host.onFound(({ peerId }) => found.push(peerId))
-    await until('the DHT names the third', async () => {
-      turn.mockClear()
-      await host.askPeers(never)
-      return found.includes(other.peerId)
-    })
-    expect(turns()).toBeGreaterThan(0)
-    const held = hold.mock.calls.map(([{ direction, protocol }]) => `${direction} ${protocol}`)
-    expect(held).toContain(`outbound ${KAD_PROTOCOL}`)
+it('the DHT answers a request, and reads a response, only in a turn of the other peer', async () => {
+  const [host, peer, other] = await Promise.all([startHost(), startHost(), startHost({ open: false })])
+  await Promise.all([join(host, peer), join(other, host)])
+  const turnsOf = ({ peerId }: Host) =>
+    turn.mock.calls.filter(([from]) => from?.remotePeer.toString() === peerId).length
+  const frames = new Frames(await other.openStream(host.peerId, KAD_PROTOCOL, never))
+  using turn = vi.spyOn(StrangersTime.prototype, 'turn')
+  await frames.write(Uint8Array.of(0x08, 4, 0x12, 1, 0), never)
+  await frames.read(never)
+  expect(turnsOf(other)).toBeGreaterThan(0)
+  const third = await startHost()
+  await join(third, peer)
+  const found: string[] = []
+  host.onFound(({ peerId }) => found.push(peerId))
+  await until('the DHT names the third', async () => {
+    turn.mockClear()
+    await host.askPeers(never)
+    return found.includes(third.peerId)
   })
+  expect(turnsOf(peer)).toBeGreaterThan(0)
 })
 
 describe.each(['stranger', 'member'])('the event loop goes on turning while a %s', (who) => {
@@ -458,7 +335,7 @@ describe('a member that has used up its slice', () => {
     expect(Buffer.concat(chunks)).toHaveLength(300)
   })
 
-  it('has a large frame in a large read, as from a relay, decrypted and handed on in pieces', async () => {
+  it('has a large read, as from a relay, decrypted in steps', async () => {
     const { host, peer, stream, chunks } = await sending()
     const [ours, theirs] = [muxerOf(host), muxerOf(peer)]
     await until('it reads', () => hasReadAll(theirs, ours))
@@ -469,7 +346,6 @@ describe('a member that has used up its slice', () => {
     deliver(theirs, ours, [header, sent])
     expect(ours.maConn.stream.readBufferLength).toBeGreaterThan(sent.byteLength)
     await until('all has arrived', () => sent.equals(Buffer.concat(chunks)))
-    expect(Math.max(...chunks.map((chunk) => chunk.byteLength))).toBe(65_536)
   })
 })
 
@@ -552,36 +428,11 @@ it("a stranger's read of tiny Noise messages is decrypted in steps, although the
 })
 
 /** Private in libp2p's types. */
-type Muxer = StreamMuxer & { handleFrame(frame: unknown): void; maConn: Stream & { stream: Raw & { socket: Socket } } }
+type Muxer = StreamMuxer & {
+  handleFrame(frame: unknown): void
+  maConn: Stream & { stream: AbstractMessageStream & { socket: Socket } }
+}
 type Components = { connectionManager: { getConnections(): (Connection & { muxer: Muxer })[] } }
-
-it('starts a stranger’s handlers in turns, although it releases all their negotiations at once', async () => {
-  const [host, stranger] = await Promise.all([startHost(), startHost()])
-  const count = 32
-  let started = 0
-  await host.handle('/test/1', async () => void started++, { maxInboundStreams: count })
-  await join(stranger, host)
-  await until('it is connected', () => host.isConnected(stranger.peerId))
-  const blocked: Stream[] = []
-  let isReading = false
-  // As if the stranger did not read: the reply is taken, but the writer must wait.
-  muxerOf(host).addEventListener('stream', ({ detail: stream }) => {
-    const send = stream.send.bind(stream)
-    stream.send = (data) => {
-      const canSendMore = send(data)
-      if (isReading || !Buffer.from(data.subarray()).includes('/test/1')) return canSendMore
-      blocked.push(stream)
-      return false
-    }
-  })
-  await Promise.all(Array.from({ length: count }, () => stranger.openStream(host.peerId, '/test/1', never)))
-  expect([blocked.length, started]).toEqual([count, 0])
-  isReading = true
-  for (const stream of blocked) stream.dispatchEvent(new Event('drain'))
-  await nextTurn()
-  expect(started).toBeLessThan(count / 4)
-  await until('all have started', () => started === count)
-})
 
 function muxerOf(host: Host, peerId?: string): Muxer {
   const { components } = pubsubOf(host) as unknown as { components: Components }

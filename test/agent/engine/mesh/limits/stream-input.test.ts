@@ -7,10 +7,10 @@ import * as fc from 'fast-check'
 import { expect, onTestFinished, test, vi } from 'vitest'
 import { Topic } from '../../../../../agent/engine/mesh/gossip.ts'
 import { checkRpc } from '../../../../../agent/engine/mesh/limits/gossip-fields.ts'
-import { keepStreams } from '../../../../../agent/engine/mesh/limits/gossip-output.ts'
 import { StrangersTime } from '../../../../../agent/engine/mesh/limits/strangers-time.ts'
 import { inputGuards, KAD_PROTOCOL as KAD, peersIn } from '../../../../../agent/engine/mesh/limits/stream-input.ts'
-import { withBufferLimits } from '../../../../../agent/engine/mesh/limits/yamux-buffers.ts'
+import { patchOutput } from '../../../../../agent/engine/mesh/patches/gossipsub-output.ts'
+import { patchMuxer } from '../../../../../agent/engine/mesh/patches/yamux.ts'
 import { encodeFrame } from '../../../../../protocols/frame.ts'
 import { soon } from '../../../../support/waiting.ts'
 import { addressesOf, join, pubsubOf, quiet, startHost, until } from '../nodes.ts'
@@ -30,7 +30,7 @@ const wrapped = (number: number, ...parts: Uint8Array[]) =>
 function readFrom(protocol: string, direction: string, input: Uint8Array): Buffer | undefined {
   const abort = vi.fn()
   const stream = Object.assign(new EventTarget(), { direction, close: vi.fn(), abort }) as unknown as Stream
-  void inputGuards(protocol, { hold: vi.fn(), turn: vi.fn() })[0]?.(stream, {} as never, vi.fn())
+  void inputGuards(protocol, { turn: vi.fn() })[0]?.(stream, {} as never, vi.fn())
   const delivered: Uint8Array[] = []
   stream.addEventListener('message', ({ data }) => void delivered.push(data.subarray()))
   for (let at = 0; at < input.byteLength; at += 7)
@@ -43,11 +43,7 @@ function readFrom(protocol: string, direction: string, input: Uint8Array): Buffe
 test('identify is answered only in the turn of the peer that asks', async () => {
   const stream = Object.assign(new EventTarget(), { direction: 'inbound', status: 'open' }) as unknown as Stream
   const [turn, answer] = [Promise.withResolvers<void>(), vi.fn()]
-  const passed = inputGuards(IDENTIFY, { hold: vi.fn(), turn: () => turn.promise }).at(-1)?.(
-    stream,
-    {} as never,
-    answer,
-  )
+  const passed = inputGuards(IDENTIFY, { turn: () => turn.promise }).at(-1)?.(stream, {} as never, answer)
   expect(answer).not.toHaveBeenCalled()
   turn.resolve()
   await passed
@@ -56,8 +52,11 @@ test('identify is answered only in the turn of the peer that asks', async () => 
 
 test('a peer that refuses gossip streams cannot prompt more than a few', async () => {
   const create = vi.fn(async (_peer: string, _connection: object) => undefined)
-  const pubsub = Object.assign(new EventTarget(), { createOutboundStream: create, streamsOutbound: new Map() })
-  keepStreams(pubsub as never, () => [])
+  const pubsub = Object.assign(Object.create(pubsubOf(await startHost())), {
+    createOutboundStream: create,
+    addEventListener: vi.fn(),
+  })
+  patchOutput(pubsub, { rpcBytesMax: 0, connectionsOf: () => [], mayRelay: () => true })
   const connection = {}
   for (let nth = 0; nth < 100; nth++) await pubsub.createOutboundStream('peer', connection)
   expect(create).toHaveBeenCalledTimes(4)
@@ -128,7 +127,8 @@ test('an identify push that is refused its turn is not processed', async () => {
   const stored = async () => (await receiver.addressesOf(sender.peerId)).join()
   const turn = vi.spyOn(StrangersTime.prototype, 'turn').mockRejectedValue(new Error('too much work'))
   onTestFinished(() => turn.mockRestore())
-  await push('/ip4/192.0.2.1/tcp/1')
+  // The reset may arrive before the message is written.
+  await push('/ip4/192.0.2.1/tcp/1').catch(() => undefined)
   await receiver.ping(sender.peerId, soon())
   expect(await stored()).not.toContain('192.0.2.1')
   turn.mockRestore()
@@ -183,7 +183,7 @@ test.each([
 ])('yamux headers for %s (%s) cause %i aborts', (_what, headers, aborts) => {
   const log = Object.assign(vi.fn(), { trace: vi.fn(), error: vi.fn(), newScope: (): unknown => log })
   const channel = Object.assign(new EventTarget(), { log, send: vi.fn(), abort: vi.fn() })
-  withBufferLimits(0x400, yamux({ enableKeepAlive: false }))().createStreamMuxer(channel as never)
+  patchMuxer(yamux({ enableKeepAlive: false })().createStreamMuxer(channel as never), 0x400)
   channel.dispatchEvent(new StreamMessageEvent(Buffer.from(headers, 'hex')))
   expect(channel.abort).toHaveBeenCalledTimes(aborts)
 })

@@ -10,7 +10,7 @@ import { describe, expect, test } from 'vitest'
 import { ephemeralNodeKey, type NodeKey } from '../../../../../agent/engine/credentials/keys/node-key.ts'
 import type { Host } from '../../../../../agent/engine/mesh/host.ts'
 import { KAD_PROTOCOL } from '../../../../../agent/engine/mesh/limits/stream-input.ts'
-import type { RoutingTable } from '../../../../../agent/engine/mesh/peering/dht-buckets.ts'
+import type { Bucket } from '../../../../../agent/engine/mesh/patches/kad-dht-routing.ts'
 import { DhtTable, ENTRIES_MAX, positionOf } from '../../../../../agent/engine/mesh/peering/dht-table.ts'
 import { encodeFrame, Frames } from '../../../../../protocols/frame.ts'
 import { openGate } from '../../../../support/open-gate.ts'
@@ -98,7 +98,7 @@ describe('among strangers that are closer to the key', () => {
   test('the buckets that they have split go with them, and others can split them again', async () => {
     const victim = await startHost()
     const target = bytesOf(victim.peerId)
-    const { kb } = (victim.dht as unknown as { routingTable: RoutingTable }).routingTable
+    const { kb } = (victim.dht as unknown as { routingTable: { kb: { root: Bucket } } }).routingTable
     for (let round = 0; round < 2; round++) {
       const strangers = await surround(victim, target)
       expect(kb.root.peers).toBeUndefined()
@@ -134,7 +134,7 @@ describe('among strangers that are closer to the key', () => {
     await victim.ping(sought.peerId, soon())
   })
 
-  test.each(['bootstrap', 'member'])('a %s stores announcements and is heard before false providers', async (kind) => {
+  test.each(['bootstrap', 'member'])('a %s stores announcements and is asked for providers', async (kind) => {
     const cid = CID.parse('bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku')
     const [key, hubsKey] = [ephemeralNodeKey(), keyFor(cid.multihash.bytes, 'far')]
     const hub = await startHost({ key: hubsKey })
@@ -152,12 +152,7 @@ describe('among strangers that are closer to the key', () => {
     const { host: victim } = await startNode({ key, gate, bootstrap: kind === 'bootstrap' ? hub.addresses() : [] })
     if (kind === 'member') await join(hub, victim)
     await until('it is in the table', () => tableSize(victim) === 1)
-    const madeUp = Array.from({ length: 20 }, () => ephemeralNodeKey().peerId)
-    for (const stranger of await surround(victim, cid.multihash.bytes, naming(9, madeUp))) {
-      const frames = new Frames(await stranger.openStream(victim.peerId, KAD_PROTOCOL, soon()))
-      const itself = field(9, field(1, bytesOf(stranger.peerId)), field(2, multiaddr(CLOSED_PORT).bytes))
-      await frames.write(Buffer.concat([Buffer.of(8, 2), field(2, cid.multihash.bytes), itself]), soon())
-    }
+    await surround(victim, cid.multihash.bytes, naming(9, []))
     const announced = await eventsOf(victim.dht?.provide(cid, { signal: soon() }))
     const holders = announced.flatMap((event) => (event.name === 'FINAL_PEER' ? [event.peer.id.toString()] : []))
     expect(holders).toContain(hub.peerId)

@@ -105,7 +105,7 @@ test('what a closed stream still holds counts towards its receiver', async () =>
   countBuffer(outbound, () => MEMBERS_BYTES_MAX - 999)
   const maConn = Object.assign(new EventTarget(), { readBufferLength: 0, writeBufferLength: 0 })
   const remoteAddr = multiaddr(LOOPBACK)
-  const connection = { status: 'open', streams: [outbound], remotePeer: 'member', remoteAddr, maConn }
+  const connection = { status: 'open', streams: [outbound], remotePeer: 'member', remoteAddr, maConn, muxer: {} }
   new BufferTotals({ isMember: () => true }, quiet).watch(connection as unknown as Connection)
   maConn.dispatchEvent(new Event('message'))
   expect(outbound.status).toBe('aborted')

@@ -21,16 +21,21 @@ const log = Object.assign(() => undefined, { trace: done, error: done, newScope:
 function connection(roomBytes: number, isMember = false) {
   vi.useFakeTimers()
   onTestFinished(() => void vi.useRealTimers())
-  const totals = new BufferTotals(
-    { networkOf: () => undefined, isMember: (peerId) => isMember && peerId === 'peer' },
-    quiet,
-  )
+  const totals = new BufferTotals({ isMember: (peerId) => isMember && peerId === 'peer' }, quiet)
   const aborted: string[] = []
   const watch = (remotePeer: string, readBufferLength: number) => {
     const abort = ({ message }: Error) => aborted.push(message)
     const maConn = Object.assign(new EventTarget(), { readBufferLength, writeBufferLength: 0, abort, log })
     const remoteAddr = multiaddr('/ip4/192.0.2.1/udp/1/quic-v1')
-    totals.watch({ status: 'open', streams: [], remotePeer, remoteAddr, maConn, abort } as unknown as Connection)
+    totals.watch({
+      status: 'open',
+      streams: [],
+      remotePeer,
+      remoteAddr,
+      maConn,
+      muxer: {},
+      abort,
+    } as unknown as Connection)
     return maConn
   }
   watch('others', STRANGERS_BYTES_MAX - roomBytes)
