@@ -1,11 +1,10 @@
 /** Checks whether the target machine allows an installation, and runs commands on it. */
 
-import { type ExecFileException, execFile } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { existsSync, mkdirSync } from 'node:fs'
 import { delimiter, dirname, join } from 'node:path'
-import { promisify } from 'node:util'
 import { AgentError } from '../../base/error.ts'
+import { runProgram } from '../../base/program.ts'
 import { lockFile } from '../../linux/files/file-lock.ts'
 import { PACKAGE_LAUNCHER, PACKAGE_UNITS, stateDirectory, UNIT_FILE } from '../../tools/config/paths.ts'
 import { RELOAD_SYSTEMD, TIMED_OUT, WITH_DEADLINE } from '../systemd/deadline.ts'
@@ -33,16 +32,12 @@ export const RESTART_AGENT: Command = ['systemctl', 'try-restart', UNIT]
 /** Runs a command to completion. A missing command has status 127, as in a shell. */
 export const runCommand: Run = async (command) => {
   const [program, ...words] = guarded(command)
-  const options = { timeout: COMMAND_MS_MAX, maxBuffer: OUTPUT_BYTES_MAX, env: { ...process.env, LC_ALL: 'C' } }
-  try {
-    const { stdout, stderr } = await promisify(execFile)(program, words, options)
-    return { status: 0, output: `${stdout}${stderr}` }
-  } catch (error) {
-    const { code, killed, stdout = '', stderr = '' } = error as ExecFileException & { stdout?: string; stderr?: string }
-    if (killed || code === TIMED_OUT) return { status: TIMED_OUT, output: 'it did not finish in time' }
-    if (code === 'ENOENT') return { status: 127, output: `${program}: command not found` }
-    return { status: typeof code === 'number' ? code : 1, output: `${stdout}${stderr}`.trim() }
-  }
+  const options = { msMax: COMMAND_MS_MAX, outputBytesMax: OUTPUT_BYTES_MAX, env: { ...process.env, LC_ALL: 'C' } }
+  const { status, stdout, stderr } = await runProgram(program, words, options)
+  if (status === 0) return { status, output: `${stdout}${stderr}` }
+  if (status === 'late' || status === TIMED_OUT) return { status: TIMED_OUT, output: 'it did not finish in time' }
+  if (status === 'missing') return { status: 127, output: `${program}: command not found` }
+  return { status: status === 'stopped' ? 1 : status, output: `${stdout}${stderr}`.trim() }
 }
 
 /** Wraps the commands that an intruder could otherwise stall or make fail. */

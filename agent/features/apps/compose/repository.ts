@@ -1,11 +1,11 @@
 /** A build context in a Git repository, written as for Docker: `URL#REF:DIRECTORY`. The user's own Git fetches it, with the user's credentials. */
-import { execFile } from 'node:child_process'
+
 import { existsSync, mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
 import { unescape as decoded } from 'node:querystring'
-import { promisify } from 'node:util'
-import { AgentError, reasonOf } from '../../../base/error.ts'
+import { AgentError } from '../../../base/error.ts'
+import { runProgram } from '../../../base/program.ts'
 import { resolveLinks } from '../../../linux/files/exact-path.ts'
 import { containerfileIn } from '../build/commands/image.ts'
 import { ignoreFilesOf } from '../build/context.ts'
@@ -55,28 +55,22 @@ export async function checkOut(
   // In a Git hook, these would point to the user's own repository.
   const inherited = Object.entries(process.env).filter(([name]) => !/^GIT_(\w*DIR\w*|WORK_TREE|INDEX_FILE)$/.test(name))
   const env = { ...Object.fromEntries(inherited), ...variables, GIT_ALLOW_PROTOCOL: PROTOCOLS }
-  const git = (...args: string[]) => {
+  const git = async (...args: string[]) => {
     // The files' modes go into the image. Other users cannot enter the directory.
     const umask = process.umask(0o022)
-    try {
-      return promisify(execFile)('git', args, { cwd: root, env, signal, timeout: GIT_MS_MAX })
-    } finally {
-      process.umask(umask)
-    }
+    const running = runProgram('git', args, { cwd: root, env, signal, msMax: GIT_MS_MAX })
+    process.umask(umask)
+    const { status, stderr } = await running
+    if (status === 0) return
+    const why = status === 'missing' ? 'Git is not installed' : stderr.trim() || `\`git ${args[0]}\` did not finish`
+    throw new AgentError('failed', `cannot fetch ${showRepository(repository)}: ${why}`)
   }
-  try {
-    await git('init', '--quiet')
-    await git('remote', 'add', 'origin', url)
-    await git('fetch', '--quiet', '--depth=1', 'origin', ref)
-    await git('checkout', '--quiet', 'FETCH_HEAD')
-    if (existsSync(join(root, '.gitmodules')))
-      await git('submodule', '--quiet', 'update', '--init', '--recursive', '--depth=1')
-  } catch (cause) {
-    signal.throwIfAborted()
-    const { code, stderr } = cause as { code?: unknown; stderr?: string }
-    const why = code === 'ENOENT' ? 'Git is not installed' : stderr?.trim() || reasonOf(cause)
-    throw new AgentError('failed', `cannot fetch ${showRepository(repository)}: ${why}`, { cause })
-  }
+  await git('init', '--quiet')
+  await git('remote', 'add', 'origin', url)
+  await git('fetch', '--quiet', '--depth=1', 'origin', ref)
+  await git('checkout', '--quiet', 'FETCH_HEAD')
+  if (existsSync(join(root, '.gitmodules')))
+    await git('submodule', '--quiet', 'update', '--init', '--recursive', '--depth=1')
   // It differs with each fetch, so the same commit would be built again.
   rmSync(join(root, '.git'), { recursive: true })
 

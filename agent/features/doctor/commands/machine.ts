@@ -1,7 +1,8 @@
 /** Access to the local machine's programs, files and resolver, which tests replace. */
-import { execFile } from 'node:child_process'
+
 import { existsSync } from 'node:fs'
 import { userInfo } from 'node:os'
+import { runProgram } from '../../../base/program.ts'
 import { readSettings } from '../../../linux/files/read-settings.ts'
 
 /** These programs only read a few files; one that takes longer is stuck for unrelated reasons. */
@@ -30,15 +31,12 @@ export type Machine = {
 }
 
 export const thisMachine: Machine = {
-  run: (command, args, env = {}) =>
-    new Promise((resolve) => {
-      if (process.getuid?.() !== USER) throw new Error(`refusing to run ${command} after switching to another user`)
-      const options = { timeout: ANSWER_MS_MAX, maxBuffer: OUTPUT_BYTES_MAX, env: { ...process.env, ...env } }
-      execFile(command, args, options, (error, stdout) => {
-        if (error === null) resolve(stdout)
-        else resolve((error as NodeJS.ErrnoException).code === 'ENOENT' ? undefined : null)
-      })
-    }),
+  async run(command, args, env = {}) {
+    if (process.getuid?.() !== USER) throw new Error(`refusing to run ${command} after switching to another user`)
+    const options = { msMax: ANSWER_MS_MAX, outputBytesMax: OUTPUT_BYTES_MAX, env: { ...process.env, ...env } }
+    const { status, stdout } = await runProgram(command, args, options)
+    return status === 0 ? stdout : status === 'missing' ? undefined : null
+  },
   read: readSettings,
   exists: existsSync,
   hasZone: async (name) => {

@@ -1,9 +1,8 @@
 /** Runs `ip`, `nft`, `wg` and `wireguard-go` for the helper. */
+
 import { AsyncLocalStorage } from 'node:async_hooks'
-import { spawn } from 'node:child_process'
-import { once } from 'node:events'
-import { onAbort } from '../../../base/abort.ts'
 import { AgentError } from '../../../base/error.ts'
+import { runProgram } from '../../../base/program.ts'
 
 const RUN_MS_MAX = 60_000
 const COMPLAINT_LENGTH_MAX = 300
@@ -22,21 +21,22 @@ export function withSignal<T>(signal: AbortSignal | undefined, work: () => T): T
 
 /** `complaint` is set if the program fails. @throws {AgentError} `not-found` if it is not installed */
 export async function attempt(program: string, words: readonly string[], input = ''): Promise<Result> {
-  const signal = signals.getStore()
-  signal?.throwIfAborted()
   const env = { PATH: process.env.PATH, LC_ALL: 'C' }
-  const child = spawn(program, words, { env, cwd: '/', timeout: RUN_MS_MAX, killSignal: 'SIGKILL' })
-  using _killing = onAbort(signal, () => child.kill('SIGKILL'))
-  child.stdin.on('error', () => {}).end(input)
-  const texts = Promise.all([child.stdout, child.stderr].map(async (one) => Buffer.concat(await one.toArray())))
-  const [[status], [output, errors]] = await Promise.all([once(child, 'close'), texts]).catch((cause: unknown) => {
-    if ((cause as NodeJS.ErrnoException).code !== 'ENOENT') throw cause
+  const options = {
+    input,
+    env,
+    cwd: '/',
+    msMax: RUN_MS_MAX,
+    signal: signals.getStore(),
+    killSignal: 'SIGKILL',
+  } as const
+  const { status, stdout, stderr } = await runProgram(program, words, options)
+  if (status === 'missing') {
     const next = `Install the package ${PACKAGES[program] ?? program}.`
-    throw new AgentError('not-found', `the VPN needs the program ${program}`, { cause, next })
-  })
-  signal?.throwIfAborted()
-  const complaint = String(errors).trim().split('\n')[0]?.slice(0, COMPLAINT_LENGTH_MAX) || 'it was stopped'
-  return { output: String(output), complaint: status === 0 ? undefined : complaint }
+    throw new AgentError('not-found', `the VPN needs the program ${program}`, { next })
+  }
+  const complaint = stderr.trim().split('\n')[0]?.slice(0, COMPLAINT_LENGTH_MAX) || 'it was stopped'
+  return { output: stdout, complaint: status === 0 ? undefined : complaint }
 }
 
 /** Returns the output. @throws {AgentError} */
