@@ -7,22 +7,21 @@ import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
 import { SlotsByPeer } from '../../base/slots.ts'
 import { type OpenStreams, PieceSessions } from './fetch/piece-sessions.ts'
-import { accountWithoutRights } from './store/holds.ts'
+import { isWithoutRights } from './store/holds.ts'
 
 /** A user is waiting for the result. */
 const ASK_MS_MAX = 1_500
 /** As many as a node is usually connected to. */
 const PEERS_MAX = 24
-/** Streams to one peer for each user without rights, and for all of them. A peer allows 24, and fetches need some too. */
-const STREAMS_MAX = { each: 3, all: 8 }
+/** Streams to one peer for all users without rights. A peer allows 24, and fetches need some too. */
+const STREAMS_MAX = 8
 /** Per request. */
 export const BLOBS_MAX = 64
 
 export class Holders implements AsyncDisposable {
   readonly #sessions: PieceSessions
   readonly #log: Log
-  readonly #ofUser = new SlotsByPeer(STREAMS_MAX.each, Number.POSITIVE_INFINITY)
-  readonly #ofPeer = new SlotsByPeer(STREAMS_MAX.all, Number.POSITIVE_INFINITY)
+  readonly #ofPeer = new SlotsByPeer(STREAMS_MAX, Number.POSITIVE_INFINITY)
 
   constructor(streams: OpenStreams, log: Log) {
     this.#sessions = new PieceSessions(streams)
@@ -40,13 +39,9 @@ export class Holders implements AsyncDisposable {
     if (asked.length === 0) return held
     const digests = asked.map(fromHex)
     const enough = Promise.withResolvers<void>()
-    const account = accountWithoutRights(signal)
     const ask = async (peerId: string) => {
       using slots = new DisposableStack()
-      if (account !== undefined) {
-        slots.defer(await this.#ofUser.take(`${account} ${peerId}`, signal))
-        slots.defer(await this.#ofPeer.take(peerId, signal))
-      }
+      if (isWithoutRights(signal)) slots.defer(await this.#ofPeer.take(peerId, signal))
       // Only from here, or a peer that was never asked would count as lacking the blob.
       const limited = withTimeout(ASK_MS_MAX, signal)
       await this.#sessions.use({ peerId, network }, { openMs: ASK_MS_MAX, signal: limited }, async ({ requester }) => {

@@ -23,11 +23,11 @@ import {
 import { untilAborted } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
-import { Slots, SlotsByPeer } from '../../../base/slots.ts'
+import { Slots } from '../../../base/slots.ts'
 import type { BlobSource, Fault, FetchOptions, PieceList } from '../content.ts'
 import type { BlobDownload, Downloads } from '../downloads.ts'
 import { type Side, Sides, sideOf } from '../sides.ts'
-import { accountWithoutRights } from '../store/holds.ts'
+import { isWithoutRights } from '../store/holds.ts'
 import { Bans } from './bans.ts'
 import { Candidates, HASTE_MS, type Source } from './candidates.ts'
 import { Deadline, type Grace } from './deadline.ts'
@@ -42,8 +42,6 @@ const WHOLE_BYTES_MAX = 8 * 1024 * 1024
 const OPEN_BYTES_MAX = 2 ** 35
 /** Concurrent transfers, for the open network and again for all others; each holds a blob or a window of pieces in memory. */
 const AT_ONCE_MAX = 8
-/** For each user without rights: as many layers as Docker pulls at once. */
-const AT_ONCE_PER_USER_MAX = 3
 /** Pieces per request; two requests are in flight. */
 const GET_PIECES = 4
 /** Idle timeout before trying the next peer. A member gets longer while its streams together deliver a piece in this time. */
@@ -77,7 +75,7 @@ export class PassThrough implements AsyncDisposable {
   readonly #laggards = new Laggards()
   readonly #slots = new Sides(() => new Slots(AT_ONCE_MAX))
   /** Separate, because a stalled read keeps its slot. */
-  readonly #slotsWithoutRights = new Sides(() => new SlotsByPeer(AT_ONCE_PER_USER_MAX, AT_ONCE_MAX))
+  readonly #slotsWithoutRights = new Sides(() => new Slots(AT_ONCE_MAX))
   #count = 0
   #lastBytes = 0
   #lastMs: number | undefined
@@ -150,9 +148,8 @@ export class PassThrough implements AsyncDisposable {
   }
 
   #takeSlot(reader: AbortSignal, side: Side, signal: AbortSignal): Promise<() => void> {
-    const account = accountWithoutRights(reader)
-    if (account === undefined) return this.#slots[side].take(signal)
-    return this.#slotsWithoutRights[side].take(String(account), signal)
+    const slots = isWithoutRights(reader) ? this.#slotsWithoutRights : this.#slots
+    return slots[side].take(signal)
   }
 
   #note(digest: Digest, sizeBytes: number): void {

@@ -12,8 +12,8 @@ export type Room = { sizeBytes: number; free(): void; isStrangers?: boolean }
 /** The descriptor that a reader has open, if any. */
 export type FdOf = () => number | undefined
 
-/** In place of an account, for a peer that is no member. */
-export const STRANGER = -2
+/** Marks a reader as a peer that is no member. */
+export const STRANGER = 'stranger'
 
 type Hold = {
   digest: Digest
@@ -23,23 +23,18 @@ type Hold = {
   deletedInode?: bigint
 }
 
-const marks = new WeakMap<AbortSignal, { cut: () => void; account: number }>()
+const marks = new WeakMap<AbortSignal, { cut: () => void; isStranger: boolean }>()
 
 /**
  * Marks the signal of a request from someone without rights. `cut` must end the request, so that it closes what it has opened.
- * Signals derived from this one are not marked. `account` is the local user, if there is one.
+ * Signals derived from this one are not marked.
  */
-export function markWithoutRights(reader: AbortSignal, cut: () => void, account = -1): void {
-  marks.set(reader, { cut, account })
+export function markWithoutRights(reader: AbortSignal, cut: () => void, who?: typeof STRANGER): void {
+  marks.set(reader, { cut, isStranger: who === STRANGER })
 }
 
 export function isWithoutRights(reader: AbortSignal): boolean {
   return marks.has(reader)
-}
-
-/** Undefined for a reader with rights. */
-export function accountWithoutRights(reader: AbortSignal): number | undefined {
-  return marks.get(reader)?.account
 }
 
 export class Holds {
@@ -56,7 +51,7 @@ export class Holds {
   /** Returns an idempotent release function. */
   add(digest: Digest, reader?: AbortSignal, fdOf?: FdOf): () => void {
     const mark = reader && marks.get(reader)
-    const hold = { digest, cut: mark?.cut, isStrangers: mark?.account === STRANGER, fdOf }
+    const hold = { digest, cut: mark?.cut, isStrangers: mark?.isStranger ?? false, fdOf }
     this.#byDigest.set(digest, (this.#byDigest.get(digest) ?? new Set<Hold>()).add(hold))
     this.#countIfDeleted(hold)
     return () => this.#release(hold)

@@ -18,18 +18,18 @@ it('does not wait for other peers if one holder is enough', async () => {
   expect(held.get(blob)).toEqual(['holder'])
 })
 
-it('opens only a few streams to a peer for a user without rights, and delays no user with rights', async () => {
+it('opens only a few streams to a peer for users without rights, and delays no user with rights', async () => {
   const answer = Promise.withResolvers<void>()
   using use = vi.spyOn(PieceSessions.prototype, 'use').mockReturnValue(answer.promise)
   await using holders = new Holders({} as never, quiet)
   const ask = (signal: AbortSignal) => holders.of(['a'.repeat(64)], { network: '', peers: ['nas'] }, signal)
   const asked = Array.from({ length: 40 }, () => {
     const signal = soon()
-    markWithoutRights(signal, () => undefined, 65_534)
+    markWithoutRights(signal, () => undefined)
     return ask(signal)
   })
   asked.push(ask(soon()))
-  await expect.poll(() => use.mock.calls.length).toBe(3 + 1)
+  await expect.poll(() => use.mock.calls.length).toBe(8 + 1)
   answer.resolve()
   await Promise.all(asked)
 })

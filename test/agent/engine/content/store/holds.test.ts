@@ -4,7 +4,7 @@ import { existsSync, statSync } from 'node:fs'
 import { get, type IncomingMessage } from 'node:http'
 import { buffer } from 'node:stream/consumers'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import { expect, onTestFinished, test } from 'vitest'
+import { expect, onTestFinished, test, vi } from 'vitest'
 import { PassThrough } from '../../../../../agent/engine/content/fetch/pass-through.ts'
 import { Holdings } from '../../../../../agent/engine/content/holdings.ts'
 import { OPEN_NETWORK_ID } from '../../../../../agent/engine/content/publication-key.ts'
@@ -24,9 +24,9 @@ import { ContentNode, never, Peer, Store } from '../peers.ts'
 const LARGE = Buffer.alloc(24 * 1024 * 1024, '\r\0\0\0\0\0\0\0nix-archive-1')
 const network = OPEN_NETWORK_ID
 
-function withoutRights(account?: number): AbortSignal {
+function withoutRights(who?: typeof STRANGER): AbortSignal {
   const reader = new AbortController()
-  markWithoutRights(reader.signal, () => reader.abort(), account)
+  markWithoutRights(reader.signal, () => reader.abort(), who)
   return reader.signal
 }
 
@@ -47,13 +47,13 @@ async function stalled(url: string): Promise<IncomingMessage> {
 
 test.each([
   ['a stranger is cut off from the open network’s blob', STRANGER, true],
-  ['a local user keeps it', 1000, false],
-])('before a closed network loses content, %s', async (_what, account, isCut) => {
+  ['a local user keeps it', undefined, false],
+] as const)('before a closed network loses content, %s', async (_what, who, isCut) => {
   using store = new Store({ quotaBytes: 300 })
   const add = async (fill: number, from: string) =>
     (await store.blobs.write(undefined, [Buffer.alloc(100, fill)], never, { network: from })).digest
   const [ours, theirs] = [await add(1, 'ab'.repeat(32)), await add(2, network)]
-  const reader = await open(store, theirs, withoutRights(account))
+  const reader = await open(store, theirs, withoutRights(who))
   store.blobs.takeRoom(200, 200)
   expect([reader.aborted, store.blobs.has(ours)]).toEqual([isCut, isCut])
 })
@@ -117,19 +117,14 @@ test('a fetch from members is refused at once if it does not fit beside one that
   expect(await codeOf('2')).toBe('not-found')
 })
 
-test('a user without rights cannot take every slot for pass-through', async () => {
+test('users without rights cannot take every slot for pass-through', async () => {
   using store = new Store()
   await using passThrough = new PassThrough({ streams: {} as never, log: store.log })
   const pass = (reader: AbortSignal) => passThrough.openFrom({ digest: '', sizeBytes: 1 }, () => ({}) as never, reader)
-  for (let nth = 0; nth < 9; nth++) {
-    void pass(withoutRights(1000))
-    // Closing twice must not reset the user's count.
-    void pass(withoutRights(1000)).then((source) => Promise.all([source.close?.(), source.close?.()]))
-    await nextTurn()
-  }
-  await expect(Promise.race([pass(withoutRights(1001)), nextTurn()])).resolves.toBeDefined()
-  for (let nth = 0; nth < 9; nth++) void pass(withoutRights(nth))
+  const served = vi.fn()
+  for (let nth = 0; nth < 9; nth++) void pass(withoutRights()).then(served)
   await nextTurn()
+  expect(served).toHaveBeenCalledTimes(8)
   await expect(pass(never)).resolves.toBeDefined()
 })
 
