@@ -1,3 +1,4 @@
+/** HTTP connections on members' streams, for the API and for restic. */
 import type { Stream } from '@libp2p/interface'
 import { CreditStream } from '../../engine/tunnels/credit-stream.ts'
 import { TunnelStream } from '../../engine/tunnels/tunnel-stream.ts'

@@ -1,3 +1,4 @@
+/** Carries out what the local API is asked about VPCs and about ports that are not offered. */
 import { type Range, rangeFault, rangeIn } from '../../../../protocols/vpc/range.ts'
 import { AgentError } from '../../../base/error.ts'
 import { allowHint } from '../../../engine/credentials/missing-right.ts'

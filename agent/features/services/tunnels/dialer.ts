@@ -1,3 +1,4 @@
+/** The interface through which forwards, the proxy and name listeners open tunnels to services. Implemented by service-dialer.ts. */
 import type { Duplex } from 'node:stream'
 import type { Instance } from '../services.ts'
 
