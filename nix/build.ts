@@ -27,22 +27,29 @@ const REQUIRE = [
  * Unused parts of dependencies, and one large table of numbers that is needed once an hour. Together they are a fifth of the bundle, which
  * would be parsed at each start and kept in memory (8 MB where nothing is compiled yet).
  */
+const REPLACED: readonly (readonly [file: RegExp, contents: (path: string) => string | Promise<string>])[] = [
+  // Error messages in fifty languages. English has its own file.
+  [/\/zod\/v4\/locales\/index\.js$/, () => `export { default as en } from './en.js'`],
+  // See agent/tools/http/schemaless.ts.
+  [/\/@fastify\/ajv-compiler\/index\.js$/, () => 'module.exports = undefined'],
+  [/\/@fastify\/fast-json-stringify-compiler\/index\.js$/, () => 'module.exports = undefined'],
+  [
+    /\/kad-dht\/dist\/src\/routing-table\/generated-prefix-list\.js$/,
+    async (path) => packed(((await import(pathToFileURL(path).href)) as { default: number[] }).default),
+  ],
+]
+
+/** Replaces those files. The build fails if a library no longer has one. */
 const lean: Plugin = {
   name: 'lean',
   setup(bundling) {
-    // Error messages in fifty languages. English has its own file.
-    bundling.onLoad({ filter: /\/zod\/v4\/locales\/index\.js$/ }, ({ path }) => ({
-      contents: `export { default as en } from './en.js'`,
-      resolveDir: dirname(path),
-    }))
-    // See agent/tools/http/schemaless.ts.
-    bundling.onLoad({ filter: /\/@fastify\/(ajv-compiler|fast-json-stringify-compiler)\/index\.js$/ }, () => ({
-      contents: 'module.exports = undefined',
-    }))
-    bundling.onLoad({ filter: /\/kad-dht\/dist\/src\/routing-table\/generated-prefix-list\.js$/ }, async ({ path }) => {
-      const { default: numbers } = (await import(pathToFileURL(path).href)) as { default: number[] }
-      return { contents: packed(numbers) }
-    })
+    const unseen = new Set(REPLACED.map(([file]) => file))
+    for (const [filter, contents] of REPLACED)
+      bundling.onLoad({ filter }, async ({ path }) => {
+        unseen.delete(filter)
+        return { contents: await contents(path), resolveDir: dirname(path) }
+      })
+    bundling.onEnd(() => ({ errors: [...unseen].map((file) => ({ text: `no bundled file matches ${file}` })) }))
   },
 }
 

@@ -2,6 +2,8 @@
  * Checks values against zod schemas, at a cost that a wrong value cannot multiply. zod's own `parse` collects and words every fault, at
  * several microseconds each, and one empty map can have a dozen. test/architecture.test.ts keeps other files from calling it.
  *
+ * This patches zod's private `_zod.run` and `check.when`. The check below fails at once if they have changed.
+ *
  * Maps and format checks still visit every value, so count the values first, as `decodeCbor` does.
  */
 import { z } from 'zod'
@@ -80,6 +82,10 @@ function guard(schema: z.core.$ZodType): void {
 function definitionParts(def: object): unknown[] {
   return Object.values(Object.getOwnPropertyDescriptors(def)).flatMap(({ value }) => value)
 }
+
+const probe = safeParseAs(z.array(z.object({})), [Uint8Array.of(1), 2])
+if (probe.error?.issues.length !== 1 || probe.error.issues[0]?.path[0] !== 0)
+  throw new TypeError("this version of zod does not fit the agent's patches: see protocols/schema.ts")
 
 /** @throws {z.ZodError} the error of `safeParseAs` */
 export function parseAs<Schema extends z.ZodType>(schema: Schema, input: unknown): z.output<Schema> {

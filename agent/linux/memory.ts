@@ -2,8 +2,10 @@
  * Keeps the daemon's memory small and cheap to manage. Most of what passes through an agent is buffers of 64 and 256 KiB outside V8's heap, which the
  * defaults of V8 and glibc handle badly. The command line loads this file too, so it imports nothing at load time.
  */
+
 import { performance } from 'node:perf_hooks'
 import type { Log } from '../base/log.ts'
+import { every, type Loop } from '../base/loop.ts'
 
 /**
  * For launchers. Caps V8's young generation, which otherwise grows to 48 MB and stays there; frequent collections also free buffers sooner. Measured:
@@ -73,10 +75,9 @@ export function giveBack({ buffer, byteLength }: Uint8Array): void {
 export class FreedMemory implements Disposable {
   readonly #init: FreedMemoryInit
   readonly #rssBytes: () => number
-  readonly #timer: NodeJS.Timeout
+  readonly #loop: Loop
   #leastBytes: number
   #trim: Promise<Trim | undefined> | undefined
-  #isBusy = false
   /** Polls between trims, and polls since the last one. */
   #pause = 1
   #looks = 0
@@ -85,37 +86,32 @@ export class FreedMemory implements Disposable {
     this.#init = init
     this.#rssBytes = init.rssBytes ?? (() => process.memoryUsage.rss())
     this.#leastBytes = this.#rssBytes()
-    this.#timer = setInterval(() => void this.#look(), init.lookMs ?? LOOK_MS).unref()
+    this.#loop = every(init.lookMs ?? LOOK_MS, () => this.#look())
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
+    this.#loop[Symbol.dispose]()
   }
 
   async #look(): Promise<void> {
     const before = this.#rssBytes()
     this.#leastBytes = Math.min(this.#leastBytes, before)
-    if (this.#isBusy || before - this.#leastBytes < GROWN_BYTES_MIN || ++this.#looks < this.#pause) return
-    this.#isBusy = true
+    if (before - this.#leastBytes < GROWN_BYTES_MIN || ++this.#looks < this.#pause) return
     this.#looks = 0
-    try {
-      this.#trim ??= (this.#init.loadTrim ?? loadMallocTrim)()
-      const trim = await this.#trim
-      if (trim === undefined) return this[Symbol.dispose]()
-      await trim()
-      const after = this.#rssBytes()
-      this.#pause = before - after < WORTH_BYTES ? Math.min(this.#pause * 2, PAUSE_MAX) : 1
-      this.#init.log.debug({ before, after }, 'memory.returned')
-    } finally {
-      this.#isBusy = false
-    }
+    this.#trim ??= (this.#init.loadTrim ?? loadMallocTrim)()
+    const trim = await this.#trim
+    if (trim === undefined) return this[Symbol.dispose]()
+    await trim()
+    const after = this.#rssBytes()
+    this.#pause = before - after < WORTH_BYTES ? Math.min(this.#pause * 2, PAUSE_MAX) : 1
+    this.#init.log.debug({ before, after }, 'memory.returned')
   }
 }
 
 /** Shrinks the heap after a burst. V8 collects when something is allocated, so an idle agent would keep its garbage for a long time. */
 export class IdleCollector implements Disposable {
   readonly #heap: Heap
-  readonly #timer = setInterval(() => this.#look(), LOOK_MS).unref()
+  readonly #loop = every(LOOK_MS, () => this.#look())
   #leastBytes: number
   #looksLeft = 0
 
@@ -125,7 +121,7 @@ export class IdleCollector implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
+    this.#loop[Symbol.dispose]()
   }
 
   #look(): void {

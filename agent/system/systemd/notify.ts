@@ -3,7 +3,9 @@
  *
  * Each notification is a datagram to a Unix socket. Delivery failures are ignored.
  */
+
 import { AgentError, reasonOf } from '../../base/error.ts'
+import { every, type Loop } from '../../base/loop.ts'
 import { isSocketAddress, openDatagrams, type Send } from './datagrams.ts'
 
 type Environment = Readonly<Record<string, string | undefined>>
@@ -14,7 +16,7 @@ const PINGS_PER_PERIOD = 10
 export class Notifier implements Disposable {
   readonly #send: Send
   readonly #watchdogMs: number | undefined
-  #watchdog: NodeJS.Timeout | undefined
+  #watchdog: Loop | undefined
 
   private constructor(send: Send, watchdogMs: number | undefined) {
     this.#send = send
@@ -55,14 +57,11 @@ export class Notifier implements Disposable {
   /** Pings the watchdog until disposed, as long as `isAlive` returns true. The timer itself proves that the event loop is running. */
   watch(isAlive: () => boolean = () => true): void {
     if (this.#watchdogMs === undefined || this.#watchdog) return
-    this.#watchdog = setInterval(() => {
-      if (isAlive()) this.#notify('WATCHDOG=1')
-    }, this.#watchdogMs / PINGS_PER_PERIOD)
-    this.#watchdog.unref()
+    this.#watchdog = every(this.#watchdogMs / PINGS_PER_PERIOD, () => isAlive() && this.#notify('WATCHDOG=1'))
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#watchdog)
+    this.#watchdog?.[Symbol.dispose]()
   }
 
   #notify(...lines: string[]): void {

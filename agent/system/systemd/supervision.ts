@@ -5,6 +5,7 @@
 
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { every, type Loop } from '../../base/loop.ts'
 import { Client } from '../../tools/api/client.ts'
 import type { Notifier } from './notify.ts'
 
@@ -26,7 +27,7 @@ export type SupervisionInit = {
 
 export class Supervision implements Disposable {
   readonly #init: SupervisionInit
-  readonly #timer: NodeJS.Timeout
+  readonly #statusLoop: Loop
   #status = ''
   /** The result of the last probe. A pending probe counts as failed. */
   #isResponsive = true
@@ -37,7 +38,7 @@ export class Supervision implements Disposable {
     this.#status = summary()
     notifier?.ready(this.#status)
     notifier?.watch(() => this.#isAlive())
-    this.#timer = setInterval(() => this.#updateStatus(), statusMs).unref()
+    this.#statusLoop = every(statusMs, () => this.#updateStatus())
   }
 
   /** Runs a reload and reports its start and end. */
@@ -55,7 +56,7 @@ export class Supervision implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
+    this.#statusLoop[Symbol.dispose]()
   }
 
   #updateStatus(): void {

@@ -8,10 +8,12 @@
  *
  * Known gap: with fs.suid_dumpable = 1, the directory's owner can trace that process, and read a backup's passphrase.
  */
+
 import { spawn } from 'node:child_process'
 import { readFileSync } from 'node:fs'
 import { fileURLToPath } from 'node:url'
 import { AgentError } from '../../../base/error.ts'
+import { every } from '../../../base/loop.ts'
 import { printable } from '../../../base/printable.ts'
 import { openHeld } from '../../../linux/files/held-path.ts'
 import type { Explained } from '../../../tools/cli/explained.ts'
@@ -105,11 +107,11 @@ async function askProcess(request: string, msMax: number | undefined, next: stri
     const { promise: failed, reject } = Promise.withResolvers<never>()
     child.once('error', reject)
     const startedMs = performance.now()
-    using _watching = setInterval(() => {
+    using _watching = every(WATCH_MS, () => {
       const excess = excessOf(child.pid, msMax === undefined ? 0 : performance.now() - startedMs)
       if (excess === undefined) return
       reject(new AgentError('limit', `reading the state directory took ${excess}`, { next }))
-    }, WATCH_MS)
+    })
     // A failed write shows up in the response.
     child.stdin.on('error', () => undefined)
     // The pipe stays open, so that the helper exits when this command does.
