@@ -64,7 +64,7 @@ async function makeNode(key: NodeKey, kind: Kind, listens: boolean, membership: 
     userAgent: 'undernet/bench',
     gater: gate.gater(),
     gate,
-    newcomers: { isFamiliar: () => true, isFamiliarHost: () => false, paced: (make) => make },
+    newcomers: { isMemberRange: () => true, isMemberHost: () => false, paced: (make) => make },
     relays: new RelayTransport(),
     quic: undefined,
     strangers: { turn: async () => undefined },

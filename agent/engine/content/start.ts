@@ -21,10 +21,10 @@ import { PassThrough } from './fetch/pass-through.ts'
 import { SharedFetches } from './fetch/shared-fetches.ts'
 import { Holders } from './holders.ts'
 import { Holdings } from './holdings.ts'
+import { ProtocolTraffic } from './serve/protocol-traffic.ts'
 import { Recipients } from './serve/recipients.ts'
 import type { PieceServerInit } from './serve/server.ts'
 import { PieceServer } from './serve/server.ts'
-import { SideTraffic } from './serve/side-traffic.ts'
 import { Uploads } from './serve/uploads.ts'
 import { Sides } from './sides.ts'
 import { BlobIndex } from './store/blob-index.ts'
@@ -87,8 +87,8 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const hostOf = (peerId: string) => host.hostOf(peerId)
   const sharing = { rateBytes: config.uploadRateBytes, isMember, networkOf, hostOf }
   const uploads = stack.use(new Uploads(sharing))
-  const sideTraffic = stack.use(new SideTraffic(sharing))
-  host.useOutputLimit(sideTraffic)
+  const protocolTraffic = stack.use(new ProtocolTraffic(sharing))
+  host.useOutputLimit(protocolTraffic)
 
   const bulk = port === undefined ? undefined : stack.use(new BulkConnections({ streams, hostOf, log }))
   const mayAsk = access.mayAsk.bind(access)
@@ -119,7 +119,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
     arriving,
     onAsked,
     uploads,
-    sideTraffic,
+    protocolTraffic,
     recipients,
     onServed,
     sign,
@@ -153,7 +153,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
     shared,
     downloads,
     uploads,
-    sideTraffic,
+    protocolTraffic,
     recipients,
     pieces,
     bulkServer,

@@ -30,8 +30,8 @@ import { StrangersTime } from './limits/strangers-time.ts'
 import { BACKLOG_MS_MAX, closedGracefully, Liveness } from './liveness.ts'
 import { extendNegotiation } from './patches/connection.ts'
 import { dialBeside } from './patches/libp2p.ts'
+import { AddressClaims, BOOK } from './peering/address-claims.ts'
 import { askPeers, findNeighbours } from './peering/dht.ts'
-import { BOOK, Hearsay } from './peering/hearsay.ts'
 import { Lan } from './peering/lan.ts'
 import { RelayTransport, relayedAddress } from './relay/relay-transport.ts'
 import type { Relays } from './relay/relays.ts'
@@ -98,7 +98,7 @@ export class Host implements Streams, AsyncDisposable {
   readonly #liveness: Liveness
   readonly #connections: Connections
   readonly #dialler: Dialler
-  readonly #hearsay = new Hearsay()
+  readonly #addressClaims = new AddressClaims()
   /** For Relays. */
   readonly relayTransport: RelayTransport
   /** For hole punching; undefined if QUIC is unavailable. */
@@ -144,7 +144,14 @@ export class Host implements Streams, AsyncDisposable {
     this.#connections = new Connections({ node, liveness, gate, isBootstrap, isPunched, maxPeers })
     const isDirect = (peer: PeerId) => this.#connections.isDirect(peer)
     const announced = (peerId: string) => this.#announced(peerId)
-    this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, hearsay: this.#hearsay, announced, log })
+    this.#dialler = new Dialler({
+      node,
+      hasQuic: quic !== undefined,
+      isDirect,
+      addressClaims: this.#addressClaims,
+      announced,
+      log,
+    })
     this.#strangersTime = strangersTime
     this.#bufferTotals = new BufferTotals(gate, log)
     this.#log = log
@@ -164,8 +171,8 @@ export class Host implements Streams, AsyncDisposable {
     const relays = new RelayTransport()
     const strangersTime = new StrangersTime(gate)
     const newcomers = new Newcomers(gate, (cpuMs) => strangersTime.charge(cpuMs), options.seen)
-    const [turn, familiar] = [() => strangersTime.urgentTurn(), () => newcomers.familiar()]
-    const quic = await Quic.load({ privateKey: key.libp2pKey, gate, turn, familiar, taken: options.taken, log })
+    const [turn, memberRanges] = [() => strangersTime.urgentTurn(), () => newcomers.memberRanges()]
+    const quic = await Quic.load({ privateKey: key.libp2pKey, gate, turn, memberRanges, taken: options.taken, log })
     const node: Libp2p<Services> = await makeStack({
       privateKey: key.libp2pKey,
       listen: options.listen,
@@ -458,19 +465,19 @@ export class Host implements Streams, AsyncDisposable {
     await (this.isConnected(peerId) ? dial(signal) : this.#reach(peerId, dial, signal))
   }
 
-  /** Who named a peer first: see peering/hearsay.ts. */
+  /** Who named a peer first: see peering/address-claims.ts. */
   sourceOf(peerId: string): string {
-    return this.#hearsay.sourceOf(peerId)
+    return this.#addressClaims.sourceOf(peerId)
   }
 
-  /** Who announced a peer on the LAN: see peering/hearsay.ts. */
+  /** Who announced a peer on the LAN: see peering/address-claims.ts. */
   senderOf(peerId: string): string {
-    return this.#hearsay.senderOf(peerId)
+    return this.#addressClaims.senderOf(peerId)
   }
 
   /** Has every dial of the peer try these addresses, from an earlier run. */
   recall(peerId: string, addresses: readonly Multiaddr[]): void {
-    this.#hearsay.note(BOOK, peerId, addresses)
+    this.#addressClaims.note(BOOK, peerId, addresses)
   }
 
   /** The addresses that a peer has announced. */
@@ -568,12 +575,12 @@ export class Host implements Streams, AsyncDisposable {
   #reportFound(found: Found, lanSender?: string): void {
     const addresses = fromStranger(found.addresses, found.peerId, () => this.#node.getMultiaddrs())
     if (found.peerId === this.peerId || addresses.length === 0) return
-    if (lanSender !== undefined) this.#hearsay.noteLan(lanSender, found.peerId, addresses)
+    if (lanSender !== undefined) this.#addressClaims.noteLan(lanSender, found.peerId, addresses)
     for (const listener of this.#onFound) listener({ ...found, addresses })
   }
 
   #noteClaim(from: Connection | undefined, peerId: string, addresses: Multiaddr[]): void {
-    this.#hearsay.note(from === undefined ? 'gone' : siteOf(standingOf(from, this).group), peerId, addresses)
+    this.#addressClaims.note(from === undefined ? 'gone' : siteOf(standingOf(from, this).group), peerId, addresses)
   }
 
   async #connect(peer: PeerId, signal: AbortSignal, isNeeded = false): Promise<Connection> {

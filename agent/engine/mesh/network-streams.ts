@@ -23,7 +23,7 @@ import { AgentError } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
 import type { Gate } from './admission/gate.ts'
 import type { Direction, Host } from './host.ts'
-import { Openings } from './limits/openings.ts'
+import { OpeningQueue } from './limits/opening-queue.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
 import { BACKLOG_MS_MAX } from './liveness.ts'
 import type { StreamHandler, Streams } from './streams.ts'
@@ -48,7 +48,7 @@ export class NetworkStreams implements AsyncDisposable {
   readonly #gate: Members
   readonly #log: Log
   readonly #scopes = new Map<string, Scope>()
-  readonly #openings = new Openings()
+  readonly #openingQueue = new OpeningQueue()
   /** Connected peers that have completed identify. */
   readonly #ready = new Map<string, Direction>()
   readonly #unlisten: (() => void)[] = []
@@ -79,8 +79,8 @@ export class NetworkStreams implements AsyncDisposable {
     const known = this.#scopes.get(id)
     if (known !== undefined) return known
     const isMember = (peerId: string) => this.#gate.memberOf(network, peerId) !== undefined
-    const openings = this.#openings
-    const scope = new Scope({ network, host: this.#host, openings, isMember, over: () => this.#scopes.delete(id) })
+    const openingQueue = this.#openingQueue
+    const scope = new Scope({ network, host: this.#host, openingQueue, isMember, over: () => this.#scopes.delete(id) })
     this.#scopes.set(id, scope)
     for (const [peerId, direction] of this.#ready) scope.judge(peerId, direction)
     return scope
@@ -127,7 +127,7 @@ export class NetworkStreams implements AsyncDisposable {
 type ScopeOptions = {
   network: Uint8Array
   host: ScopedHost
-  openings: Openings
+  openingQueue: OpeningQueue
   isMember(peerId: string): boolean
   over(): void
 }
@@ -179,7 +179,7 @@ class Scope implements Streams, AsyncDisposable {
     if (this.#options.host.isConnected(peerId)) this.#expectMember(peerId)
     // Only tunnels are queued: they can be numerous, while the network's own streams are few and tunnels depend on them.
     if (protocol !== TUNNEL_PROTOCOL) return await this.#open(peerId, protocol, signal)
-    return await this.#options.openings.inTurn(peerId, signal, () => this.#open(peerId, protocol, signal))
+    return await this.#options.openingQueue.inTurn(peerId, signal, () => this.#open(peerId, protocol, signal))
   }
 
   async #open(peerId: string, protocol: string, signal: AbortSignal): Promise<Stream> {

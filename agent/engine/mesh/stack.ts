@@ -53,7 +53,7 @@ const UPGRADE_MS_MAX = 5_000
 /** A dead address must not use up the dial; TCP alone would wait two minutes. */
 export const DIAL_ADDRESS_MS_MAX = 4_000
 const DIAL_MS_MAX = 10_000
-/** A handshake costs 10 ms of CPU: sixteen at once leave the event loop usable. Hearsay never enters this queue (transports/dialler.ts). */
+/** A handshake costs 10 ms of CPU: sixteen at once leave the event loop usable. See also transports/dialler.ts. */
 export const DIALS_MAX = 16
 const DIALS_WAITING_MAX = 200
 /** A peer on several networks has a handful of addresses; one that claims hundreds is not worth the time. */
@@ -80,7 +80,7 @@ export type StackOptions = {
   userAgent: string
   gater: ConnectionGater
   gate: Pick<Gate, 'secure' | 'service' | 'isMember'>
-  newcomers: Pick<Newcomers, 'paced' | 'isFamiliar' | 'isFamiliarHost'>
+  newcomers: Pick<Newcomers, 'paced' | 'isMemberRange' | 'isMemberHost'>
   relays: Pick<RelayTransport, 'factory'>
   /** Undefined on platforms without QUIC. */
   quic: Pick<Quic, 'factory'> | undefined

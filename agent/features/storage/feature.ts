@@ -144,7 +144,7 @@ export function startStorage({ config: { state: directory }, log }: Context<Daem
     configure({ quotaBytes, uploadRateBytes }) {
       blobs.setQuota(quotaBytes)
       content.uploads.setRate(uploadRateBytes)
-      content.sideTraffic.setRate(uploadRateBytes)
+      content.protocolTraffic.setRate(uploadRateBytes)
     },
   }
   /** For `agent status`. */

@@ -9,17 +9,23 @@ import { once } from 'node:events'
 import { readFileSync, writeFileSync } from 'node:fs'
 import { connect, type NetConnectOpts, type Socket } from 'node:net'
 import { join } from 'node:path'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { fileURLToPath } from 'node:url'
 import type { Stream } from '@libp2p/interface'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { parseAddress } from '../../../agent/engine/mesh/addresses.ts'
+import type { Host } from '../../../agent/engine/mesh/host.ts'
+import { KAD_PROTOCOL } from '../../../agent/engine/mesh/limits/stream-input.ts'
 import type { PublishResult, SearchResult } from '../../../agent/features/artifacts/schemas.ts'
 import { fileCid, manifestCid } from '../../../protocols/artifact/artifact.ts'
-import { Frames } from '../../../protocols/frame.ts'
+import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { offerPages, RECORDS_PROTOCOL, RecordsAsker } from '../../../protocols/records/exchange.ts'
 import { encodeRecord, OPEN_NETWORK, PUBLISHER_RECORDS_MAX } from '../../../protocols/records/record.ts'
+import { startHost } from '../../agent/engine/mesh/nodes.ts'
 import { Bundle, IS_FULL_SIZE, RealAgent, run, until } from '../../support/agents.ts'
 import { EvilPeer } from '../../support/evil-peer.ts'
+import { soon } from '../../support/waiting.ts'
 
 const MIB = 2 ** 20
 const GIB = 2 ** 30
@@ -29,6 +35,7 @@ const GROWTH_BYTES_MAX = 96 * MIB
 const BUSY_GROWTH_BYTES_MAX = 256 * MIB
 /** How long a user may have to wait for an answer meanwhile, on a machine that also runs the attack. */
 const ANSWER_MS_MAX = 3_000
+const FLOOD_MS = 8_000
 const WATCHER = fileURLToPath(new URL('watch-process.ts', import.meta.url))
 const never = new AbortController().signal
 
@@ -162,6 +169,41 @@ describe('a record of a gigabyte', () => {
       expect(stderr).toContain(evil.peerId)
     })
   })
+})
+
+it('strangers that keep opening and abandoning streams leave the agent usable', async () => {
+  await using b = await start('b')
+  await using c = await start('c', [await b.address()])
+  const [address, { peerId }] = [parseAddress(await b.address()), await b.status()]
+  const protocolNames = Array.from({ length: 100 }, (_, nth) => [0x1a, 3, 0x2f, 0x61, 0x21 + (nth % 90)])
+  const requests = {
+    [KAD_PROTOCOL]: encodeFrame(Uint8Array.of(0x08, 4, 0x12, 32, ...randomBytes(32))),
+    '/ipfs/id/push/1.0.0': encodeFrame(Uint8Array.from(protocolNames.flat())),
+    '/ipfs/ping/1.0.0': randomBytes(30_000),
+    [RECORDS_PROTOCOL]: Buffer.concat([varint(MIB), Buffer.alloc(200_000)]),
+  }
+  const strangers = await Promise.all(Array.from({ length: 8 }, () => startHost({ listen: [], open: false })))
+  for (const stranger of strangers) await stranger.dial([address], soon())
+  const sent = new Set<string>()
+  const repeat = async (stranger: Host, protocol: string, request: Uint8Array) => {
+    for (const over = AbortSignal.timeout(FLOOD_MS); !over.aborted; await nextTurn()) {
+      try {
+        const stream = await stranger.openStream(peerId, protocol, over)
+        stream.send(request)
+        await stream.close({ signal: over })
+        sent.add(protocol)
+        stream.abort(new Error('abandoned'))
+      } catch {
+        // The agent refuses some of the streams.
+      }
+    }
+  }
+  const flood = async () => {
+    await Promise.all(strangers.flatMap((one) => Object.entries(requests).map((entry) => repeat(one, ...entry))))
+  }
+  await attack(b, 'abandoned streams', flood, BUSY_GROWTH_BYTES_MAX)
+  expect(sent).toEqual(new Set(Object.keys(requests)))
+  await expectServed(c, b)
 })
 
 describe('far more records than one publisher may have', () => {

@@ -22,14 +22,14 @@ export class Claims {
   /** By peer: the list that it stated last, and how often it has stated another one. */
   readonly #latest = new Map<string, { key: string; changes: number }>()
 
-  /** Records a peer's list; `isHearsay` if it does not vouch for it. `signed` may come from the peer's own source. */
-  add(list: PieceList, peerId: string, isHearsay: boolean, signed?: SignedList): void {
+  /** Records a peer's list; `isRelayed` if it does not vouch for it. `signed` may come from the peer's own source. */
+  add(list: PieceList, peerId: string, isRelayed: boolean, signed?: SignedList): void {
     const key = keyOf(list)
     const latest = this.#latest.get(peerId) ?? { key, changes: 0 }
     this.#latest.set(peerId, { key, changes: latest.changes + Number(latest.key !== key) })
     if (signed && [...this.#signed.values()].reduce((sum, { size }) => sum + size, 0) < SIGNED_MAX)
       this.#signed.set(key, (this.#signed.get(key) ?? new Map<string, SignedList>()).set(signed.peerId, signed))
-    if (isHearsay) return
+    if (isRelayed) return
     this.#vouchers.set(key, (this.#vouchers.get(key) ?? new Set()).add(peerId))
   }
 

@@ -13,7 +13,7 @@ import { PieceWrites } from '../store/piece-writes.ts'
 import type { Deadline } from './deadline.ts'
 import type { Pace } from './pace.ts'
 import type { Offer, Run } from './piece-picker.ts'
-import type { Supply } from './supply.ts'
+import type { Swarm } from './swarm.ts'
 
 /** Polling interval for a leecher; it grows while there is nothing new. */
 const POLL_MS_MIN = 200
@@ -31,7 +31,7 @@ export type FeedInit = {
   peerId: string
   requester: PieceAsker
   digest: Uint8Array
-  supply: Supply
+  swarm: Swarm
   offer: Offer
   /** The first piece, if it came with the list. */
   first: Uint8Array | undefined
@@ -68,39 +68,39 @@ export class Feed {
    * @throws {AgentError} on a local failure.
    */
   static async run(init: FeedInit): Promise<boolean> {
-    if (init.supply.over.aborted) return true
+    if (init.swarm.over.aborted) return true
     const feed = new Feed(init)
     try {
       return await feed.#run()
     } finally {
       await feed.#bulk?.end()
       await feed.#writes.settle()
-      init.supply.leave(init.peerId)
+      init.swarm.leave(init.peerId)
     }
   }
 
   private constructor(init: FeedInit) {
-    const { supply, peerId, offer, onPiece } = init
+    const { swarm, peerId, offer, onPiece } = init
     this.#init = init
     this.#isLeecher = offer !== 'all'
     this.#pollDueMs = performance.now() + POLL_MS_MIN
-    this.#pace = supply.join(peerId, offer)
-    this.#writes = new PieceWrites(supply.partial, (index, bytes) => {
-      supply.wrote(peerId, index)
+    this.#pace = swarm.join(peerId, offer)
+    this.#writes = new PieceWrites(swarm.partial, (index, bytes) => {
+      swarm.wrote(peerId, index)
       onPiece(bytes, false)
     })
     this.#bulk = init.bulk && this.#bulkRunsOf(init.bulk)
   }
 
   async #run(): Promise<boolean> {
-    const { supply, first, deadline, peerId } = this.#init
-    if (first !== undefined && !supply.partial.has(0)) {
+    const { swarm, first, deadline, peerId } = this.#init
+    if (first !== undefined && !swarm.partial.has(0)) {
       this.#take(0, first)
-      supply.markAsked(peerId, 0)
+      swarm.markAsked(peerId, 0)
     }
     this.#bulk?.start()
     try {
-      while (!supply.over.aborted) {
+      while (!swarm.over.aborted) {
         deadline.signal.throwIfAborted()
         await this.#ask()
         const next = this.#asked.shift()
@@ -109,7 +109,7 @@ export class Feed {
         else await this.#receive(next)
       }
     } catch (error) {
-      if (!supply.over.aborted || deadline.isLate) throw error
+      if (!swarm.over.aborted || deadline.isLate) throw error
       return false
     }
     this.#writes.throwIfFailed()
@@ -117,10 +117,10 @@ export class Feed {
   }
 
   async #ask(): Promise<void> {
-    const { requester, digest, supply, peerId, deadline } = this.#init
+    const { requester, digest, swarm, peerId, deadline } = this.#init
     this.#askOverBulk()
     while (!this.#bulk?.isOpen) {
-      const run = supply.pick(peerId)
+      const run = swarm.pick(peerId)
       if (!run) break
       this.#asked.push(run)
       this.#pace.asked(run.count)
@@ -133,12 +133,12 @@ export class Feed {
   }
 
   #askOverBulk(): void {
-    const { supply, peerId } = this.#init
+    const { swarm, peerId } = this.#init
     const bulk = this.#bulk
     // Wait until a request can cover several pieces.
     if (!bulk?.isOpen || (bulk.isBusy && this.#pace.room < BULK_RUN_PIECES)) return
     while (bulk.isOpen) {
-      const run = supply.pick(peerId, BULK_RUN_PIECES)
+      const run = swarm.pick(peerId, BULK_RUN_PIECES)
       if (!run) return
       this.#pace.asked(run.count)
       bulk.get(run)
@@ -146,15 +146,15 @@ export class Feed {
   }
 
   #bulkRunsOf(source: BulkSource): BulkRuns | undefined {
-    const { supply, peerId, deadline, onAnswer, onPiece } = this.#init
-    const { partial } = supply
+    const { swarm, peerId, deadline, onAnswer, onPiece } = this.#init
+    const { partial } = swarm
     if (partial.missing * PIECE_BYTES < BULK_BYTES_MIN || !partial.isDiskFree) return undefined
     return new BulkRuns({
       source,
       peerId,
       partial,
       scope: this.#init.requester.scope,
-      list: supply.list,
+      list: swarm.list,
       isLeecher: () => this.#isLeecher,
       onOpen: () => {
         partial.hashBy(() => source.hasher(partial.fd))
@@ -168,21 +168,21 @@ export class Feed {
         this.#pace.answered()
         this.#pace.arrived(bytes)
         try {
-          partial.arrived(index, supply.list)
+          partial.arrived(index, swarm.list)
         } catch (error) {
           return this.#writes.fail(partial.faultOf(error))
         }
-        supply.wrote(peerId, index)
+        swarm.wrote(peerId, index)
         onPiece(bytes, true)
-        if (!supply.over.aborted) this.#askOverBulk()
+        if (!swarm.over.aborted) this.#askOverBulk()
       },
       onMissing: (runs) => {
         this.#pace.widen(this.#bulk?.isOpen === true)
         for (const run of runs) {
           this.#pace.lost(run.count)
-          supply.settle(peerId, run)
+          swarm.settle(peerId, run)
         }
-        supply.tellChanged()
+        swarm.tellChanged()
       },
       onFault: (error) => this.#writes.fail(partial.faultOf(error)),
     })
@@ -190,16 +190,16 @@ export class Feed {
 
   /** Waits for something to request, with the peer's timeout suspended. */
   async #rest(): Promise<void> {
-    const { supply, deadline } = this.#init
+    const { swarm, deadline } = this.#init
     this.#writes.throwIfFailed()
-    if (this.#isLeecher && performance.now() - this.#usefulMs > BARREN_MS_MAX && !supply.partial.isFull)
+    if (this.#isLeecher && performance.now() - this.#usefulMs > BARREN_MS_MAX && !swarm.partial.isFull)
       throw new WireError('absent', 'the peer has no further pieces yet')
-    await deadline.hold(supply.change(this.#isLeecher ? this.#pollDueMs - performance.now() : undefined))
+    await deadline.hold(swarm.change(this.#isLeecher ? this.#pollDueMs - performance.now() : undefined))
   }
 
   async #receive(run: Run): Promise<void> {
-    const { requester, supply, peerId, deadline, onAnswer } = this.#init
-    const { sizeBytes } = supply.list
+    const { requester, swarm, peerId, deadline, onAnswer } = this.#init
+    const { sizeBytes } = swarm.list
     const expectedBytes = rangeBytes(sizeBytes, run.from, run.count)
     let announcedBytes: number
     try {
@@ -219,41 +219,41 @@ export class Feed {
       await requester.readInto(piece, deadline.signal)
       deadline.wind()
       this.#pace.arrived(piece.byteLength, heldMs)
-      if (supply.over.aborted) return
-      if (supply.partial.has(index)) supply.settle(peerId, { from: index, count: 1 })
+      if (swarm.over.aborted) return
+      if (swarm.partial.has(index)) swarm.settle(peerId, { from: index, count: 1 })
       else this.#take(index, piece)
     }
     this.#usefulMs = performance.now()
   }
 
   #take(index: number, piece: Uint8Array): void {
-    if (!isPiece(piece, this.#init.supply.list.hashes, index))
+    if (!isPiece(piece, this.#init.swarm.list.hashes, index))
       throw new WireError('mismatch', `piece ${index} does not match its advertised hash`)
     this.#writes.begin(index, piece)
   }
 
   /** A leecher may have lost pieces that it advertised, so poll it again. */
   #refused(run: Run, error: unknown): void {
-    const { supply, peerId, deadline } = this.#init
+    const { swarm, peerId, deadline } = this.#init
     const isAbsent = error instanceof WireError && error.code === 'absent'
     if (!isAbsent || !this.#isLeecher || ++this.#brokenOffers > BROKEN_OFFERS_MAX) throw error
     deadline.wind()
     this.#pace.refused()
-    supply.settle(peerId, run)
-    supply.offer(peerId, new Uint8Array(Math.ceil(supply.partial.pieceCount / 8)))
+    swarm.settle(peerId, run)
+    swarm.offer(peerId, new Uint8Array(Math.ceil(swarm.partial.pieceCount / 8)))
     this.#pollDueMs = Math.min(this.#pollDueMs, performance.now() + POLL_MS_MIN)
   }
 
   /** Reads the response to a poll. */
   async #readPoll(): Promise<void> {
-    const { requester, supply, peerId, deadline, onStated } = this.#init
+    const { requester, swarm, peerId, deadline, onStated } = this.#init
     const stated = await requester.readPieces(deadline.signal)
     deadline.wind()
     this.#isPolling = false
-    if (!isSameList(stated, supply.list)) throw new WireError('absent', 'the peer switched to a different piece list')
+    if (!isSameList(stated, swarm.list)) throw new WireError('absent', 'the peer switched to a different piece list')
     onStated(stated)
     this.#isLeecher = stated.pieces !== undefined
-    const hasMore = supply.offer(peerId, stated.pieces ?? 'all')
+    const hasMore = swarm.offer(peerId, stated.pieces ?? 'all')
     const least = Math.max(POLL_MS_MIN, (stated.pieces?.byteLength ?? 0) / POLL_BYTES_PER_MS)
     this.#pollMs = hasMore ? least : Math.min(Math.max(POLL_MS_MAX, least), this.#pollMs * 2)
     this.#pollDueMs = performance.now() + this.#pollMs

@@ -30,7 +30,7 @@ import { cancelled, Outcomes } from './outcomes.ts'
 import type { Done, PieceSession } from './piece-sessions.ts'
 import type { RangeSlots } from './range-slots.ts'
 import { type Stated, stateList } from './statements.ts'
-import type { Supply } from './supply.ts'
+import type { Swarm } from './swarm.ts'
 import { Waiters } from './waiters.ts'
 import { WholeBlobs } from './whole-blobs.ts'
 
@@ -136,7 +136,7 @@ export class FetchJob {
       isTrusted: (peerId) => this.#isTrusted(peerId),
       // A reader fails when the list changes, and its next attempt must not begin with the same peer.
       onTooSlow: (peerId) => this.#isTrusted(peerId) || this.#noteSilence(peerId),
-      onSupply: (supply) => this.#begin(supply),
+      onSwarm: (swarm) => this.#begin(swarm),
       onFault: (peerId, reason) => this.#outcomes.blame(peerId, reason),
       onLie: init.onLie,
       signal: this.#stopping.signal,
@@ -192,7 +192,7 @@ export class FetchJob {
   /** A peer of the network wants the blob, too. */
   heard(peerId: string): void {
     if (!this.#isLarge || peerId === this.#init.self || this.#runs.has(peerId)) return
-    if (this.#candidates.heard(peerId)) this.#filling.supply?.expect(peerId)
+    if (this.#candidates.heard(peerId)) this.#filling.swarm?.expect(peerId)
   }
 
   cancel(reason: AgentError): void {
@@ -255,7 +255,7 @@ export class FetchJob {
       failure = { error: this.#stopping.signal.aborted ? this.#stopping.signal.reason : error }
     }
     clearInterval(relieving)
-    this.#filling.supply?.end()
+    this.#filling.swarm?.end()
     this.#stopping.abort(new AgentError('cancelled', 'the fetch is over'))
     this.#candidates[Symbol.dispose]()
     await Promise.all([...this.#runs.values()].map(({ ended }) => ended))
@@ -279,9 +279,9 @@ export class FetchJob {
       const changed = this.#changed.promise
       signal.throwIfAborted()
       if (this.#fault !== undefined) throw this.#fault
-      const { supply } = this.#filling
-      if (supply?.partial.isFull) {
-        const verdict = await this.#filling.conclude(supply)
+      const { swarm } = this.#filling
+      if (swarm?.partial.isFull) {
+        const verdict = await this.#filling.conclude(swarm)
         this.#isWhole ||= verdict === 'whole'
         if (verdict === 'wrong') this.#candidates.hearDissenters()
         continue
@@ -303,7 +303,7 @@ export class FetchJob {
     this.#notifyChanged()
   }
 
-  #begin({ partial, list }: Supply): void {
+  #begin({ partial, list }: Swarm): void {
     if (this.#askedWhole === 0) this.#started.resolve(partial)
     if (this.#isShared) this.#candidates.recheckSilent()
     this.#waiters.tellProgress(partial.doneBytes, list.sizeBytes)
@@ -342,14 +342,14 @@ export class FetchJob {
       this.#runs.delete(source.peerId)
       if (run.stop.signal.reason === PAUSED) this.#candidates.putBack(source.peerId)
       // A leecher that started with us has nothing at first. Taking over its share would make the seeder send it twice.
-      if (!this.#candidates.isComing(source.peerId)) this.#filling.supply?.giveUp(source.peerId)
+      if (!this.#candidates.isComing(source.peerId)) this.#filling.swarm?.giveUp(source.peerId)
       this.#notifyChanged()
     })
   }
 
   /** Gives waiting peers a chance if strangers are holding up the blob. */
   #relieve(): void {
-    if (this.#isPaused || this.#filling.supply?.partial.isFull || !this.#isHeldUp) return
+    if (this.#isPaused || this.#filling.swarm?.partial.isFull || !this.#isHeldUp) return
     for (const source of this.#candidates.relief()) this.#start(source)
     this.#extraSources++
     this.#notifyChanged()
@@ -391,7 +391,7 @@ export class FetchJob {
     const now = performance.now()
     if (this.#runs.size < SOURCES_MAX || now - this.#exchangedMs < EXCHANGE_MS || !this.#candidates.hasFound) return
     this.#exchangedMs = now
-    const slowest = this.#filling.supply?.slowest(EXCHANGE_MS)
+    const slowest = this.#filling.swarm?.slowest(EXCHANGE_MS)
     const run = slowest === undefined ? undefined : this.#runs.get(slowest)
     run?.stop.abort(new WireError('refused', 'replaced by a faster source'))
   }
@@ -411,12 +411,12 @@ export class FetchJob {
   }
 
   get #isLarge(): boolean {
-    return (this.#filling.supply?.list.sizeBytes ?? this.sizeBytes ?? 0) >= SHARED_BYTES_MIN
+    return (this.#filling.swarm?.list.sizeBytes ?? this.sizeBytes ?? 0) >= SHARED_BYTES_MIN
   }
 
   /** Whether several sources can deliver at once. */
   get #isShared(): boolean {
-    return this.#filling.supply !== undefined && this.#isLarge
+    return this.#filling.swarm !== undefined && this.#isLarge
   }
 
   #isShunned(peerId: string): boolean {
@@ -531,17 +531,17 @@ export class FetchJob {
     run.isUnreachable = false
     const settled = await this.#settle(session, run)
     if (settled instanceof WireError) return { isOrderly: true, failure: settled }
-    const { supply, stated } = settled
+    const { swarm, stated } = settled
     const { peerId } = run.source
-    if (supply) run.role = stated.pieces === undefined ? 'seeder' : 'leecher'
-    const isOrderly = !supply || (await this.#feed(session, run, supply, stated))
+    if (swarm) run.role = stated.pieces === undefined ? 'seeder' : 'leecher'
+    const isOrderly = !swarm || (await this.#feed(session, run, swarm, stated))
     // Its list was not adopted, or has been replaced.
-    if (!supply || (this.#filling.supply ?? supply) !== supply) this.#candidates.dissents(peerId)
+    if (!swarm || (this.#filling.swarm ?? swarm) !== swarm) this.#candidates.dissents(peerId)
     return { isOrderly }
   }
 
   /** Reads the source's list, and keeps it only if it is adopted. Returns the error if the source lacks the blob. */
-  async #settle(session: PieceSession, run: Run): Promise<WireError | { supply: Supply | undefined; stated: Offered }> {
+  async #settle(session: PieceSession, run: Run): Promise<WireError | { swarm: Swarm | undefined; stated: Offered }> {
     const { peerId } = session
     using held = new DisposableStack()
     const admit = async (sizeBytes: number) => {
@@ -555,7 +555,7 @@ export class FetchJob {
     })
     if (answer instanceof WireError) return answer
     const { list: _list, ...stated } = answer
-    return { supply: await this.#filling.settle(answer, peerId, () => this.#isTurnOf(run)), stated }
+    return { swarm: await this.#filling.settle(answer, peerId, () => this.#isTurnOf(run)), stated }
   }
 
   async #state(
@@ -568,7 +568,7 @@ export class FetchJob {
     const sizes = { sizeBytes: this.sizeBytes, sizeBytesMax: this.sizeBytesMax ?? BLOB_BYTES_MAX }
     const slowness = source.isPatient && this.sizeBytes !== undefined ? SLOW_LISTING : 1
     const patience = { patienceMs: source.patienceMs, listMsPerGib: slowness * limits.listMsPerGib }
-    const known = this.#filling.supply?.list
+    const known = this.#filling.swarm?.list
     const isListOnly = (this.sizeBytes ?? 0) >= BULK_BYTES_MIN && bulk?.hasOpen(peerId) === true
     const grace = () => this.#grace(run)
     const terms = { ...sizes, ...patience, grace, known, isListOnly, admit, peerId, network: this.network }
@@ -578,9 +578,9 @@ export class FetchJob {
   }
 
   /** @returns whether the stream can be used again. */
-  async #feed({ requester, peerId, bulk }: PieceSession, run: Run, supply: Supply, stated: Offered): Promise<boolean> {
+  async #feed({ requester, peerId, bulk }: PieceSession, run: Run, swarm: Swarm, stated: Offered): Promise<boolean> {
     const { limits } = this.#init
-    using deadline = new Deadline(run.source.patienceMs, AbortSignal.any([run.signal, supply.over]), () =>
+    using deadline = new Deadline(run.source.patienceMs, AbortSignal.any([run.signal, swarm.over]), () =>
       this.#grace(run),
     )
     let isAnswering = false
@@ -589,7 +589,7 @@ export class FetchJob {
       peerId,
       requester,
       digest: fromHex(this.digest),
-      supply,
+      swarm,
       offer: stated.pieces ?? 'all',
       first: stated.first,
       deadline,
@@ -606,7 +606,7 @@ export class FetchJob {
         this.#gaveMs = performance.now()
         this.#received(peerId, bytes, isBulk)
         this.#exchange()
-        this.#waiters.tellProgress(supply.partial.doneBytes, supply.list.sizeBytes)
+        this.#waiters.tellProgress(swarm.partial.doneBytes, swarm.list.sizeBytes)
         this.#notifyChanged()
       },
       onStated: (now) => {

@@ -16,7 +16,7 @@ import type { Blobs } from '../store/blobs.ts'
 import { PartialBlob } from '../store/partial-blob.ts'
 import { Claims, type Liars } from './claims.ts'
 import type { SignedList, Stated } from './statements.ts'
-import { Supply } from './supply.ts'
+import { Swarm } from './swarm.ts'
 
 /** Give up on a disk that keeps losing fresh writes. */
 const HOLES_MAX = 3
@@ -39,7 +39,7 @@ export type FillingInit = {
   turnMs: number
   isTrusted: (peerId: string) => boolean
   /** The current list has changed. */
-  onSupply: (supply: Supply) => void
+  onSwarm: (swarm: Swarm) => void
   /** The peer's list has used up its turn, and was replaced. */
   onTooSlow: (peerId: string) => void
   onFault: (peerId: string, reason: string) => void
@@ -52,9 +52,9 @@ export class Filling {
   readonly #init: FillingInit
   readonly #claims = new Claims()
   #partial: PartialBlob | undefined
-  #supply: Supply | undefined
+  #swarm: Swarm | undefined
   /** Its sources may still be writing. */
-  #refuted: Supply | undefined
+  #refuted: Swarm | undefined
   /** How many turns each peer has used up. Being replaced early does not count, since other keys can arrange that for free. */
   readonly #turns = new Map<string, number>()
   /** By peer: the pieces that were discarded under its lists, as a share of their stated size. */
@@ -75,15 +75,15 @@ export class Filling {
   }
 
   /** The download under the current list, if there is one. */
-  get supply(): Supply | undefined {
-    return this.#supply
+  get swarm(): Swarm | undefined {
+    return this.#swarm
   }
 
   /** Whether there is no list, or the current one has used up its turn and the time that its pieces have earned. */
   get isOverdue(): boolean {
-    const supply = this.#supply
+    const swarm = this.#swarm
     const { endsMs, keptBytes } = this.#turn
-    return !supply || performance.now() > endsMs + (supply.partial.doneBytes - keptBytes) * EARNED_MS_PER_BYTE
+    return !swarm || performance.now() > endsMs + (swarm.partial.doneBytes - keptBytes) * EARNED_MS_PER_BYTE
   }
 
   /**
@@ -94,7 +94,7 @@ export class Filling {
    * @throws {WireError} if the list is known to be false, would discard a trusted source's pieces, or comes from a peer that has wasted too much or changed its list too often.
    * @throws {AgentError} `limit` if there is no room for a blob of its size.
    */
-  settle(stated: Stated, peerId: string, isItsTurn: () => boolean): Promise<Supply | undefined> {
+  settle(stated: Stated, peerId: string, isItsTurn: () => boolean): Promise<Swarm | undefined> {
     return this.#inOrder(() => this.#settle(stated, peerId, isItsTurn))
   }
 
@@ -108,8 +108,8 @@ export class Filling {
    *
    * @throws {AgentError} `corrupt` if the disk loses written data.
    */
-  conclude(supply: Supply): Promise<Verdict> {
-    return this.#inOrder(async () => (supply === this.#supply ? await this.#conclude(supply) : 'replaced'))
+  conclude(swarm: Swarm): Promise<Verdict> {
+    return this.#inOrder(async () => (swarm === this.#swarm ? await this.#conclude(swarm) : 'replaced'))
   }
 
   #inOrder<T>(work: () => Promise<T>): Promise<T> {
@@ -118,19 +118,19 @@ export class Filling {
     return done
   }
 
-  async #conclude(supply: Supply): Promise<Verdict> {
-    const verdict = await supply.partial.finish(this.#init.signal)
+  async #conclude(swarm: Swarm): Promise<Verdict> {
+    const verdict = await swarm.partial.finish(this.#init.signal)
     if (verdict === 'hole') {
       if (++this.#holes >= HOLES_MAX) throw lossy()
-      supply.rewind()
+      swarm.rewind()
     }
     this.#isWhole = verdict === 'whole'
-    if (verdict === 'whole') this.#blame(this.#claims.confirm(supply.list), FALSE_LIST)
+    if (verdict === 'whole') this.#blame(this.#claims.confirm(swarm.list), FALSE_LIST)
     if (verdict === 'wrong') {
-      this.#blame(this.#claims.refute(supply.list), 'its pieces do not match the blob digest')
-      supply.end()
-      this.#refuted = supply
-      this.#supply = undefined
+      this.#blame(this.#claims.refute(swarm.list), 'its pieces do not match the blob digest')
+      swarm.end()
+      this.#refuted = swarm
+      this.#swarm = undefined
     }
     return verdict
   }
@@ -144,21 +144,21 @@ export class Filling {
     { list, pieces, signed }: Stated,
     peerId: string,
     isItsTurn: () => boolean,
-  ): Promise<Supply | undefined> {
-    const { fetching, self, blobs, turnMs, isTrusted, onSupply, onTooSlow, signal } = this.#init
+  ): Promise<Swarm | undefined> {
+    const { fetching, self, blobs, turnMs, isTrusted, onSwarm, onTooSlow, signal } = this.#init
     if (this.#isWhole) return undefined
     // A leecher only relays the list it received.
-    const isHearsay = pieces !== undefined
+    const isRelayed = pieces !== undefined
     if (this.#claims.isFalse(list) && signed) this.#blame({ peerIds: [signed.peerId], proofs: [signed] }, FALSE_LIST)
-    if (this.#claims.isFalse(list)) throw new WireError(isHearsay ? 'absent' : 'mismatch', FALSE_LIST)
-    if (!isHearsay && this.#claims.contradicts(list, peerId))
+    if (this.#claims.isFalse(list)) throw new WireError(isRelayed ? 'absent' : 'mismatch', FALSE_LIST)
+    if (!isRelayed && this.#claims.contradicts(list, peerId))
       throw new WireError('mismatch', 'it advertised two different piece lists')
-    this.#claims.add(list, peerId, isHearsay, signed)
-    const before = this.#supply
+    this.#claims.add(list, peerId, isRelayed, signed)
+    const before = this.#swarm
     if (before && isSameList(before.list, list)) return before
     if (this.#claims.changesOf(peerId) > CHANGES_MAX) throw new WireError('closed', 'it keeps changing its piece list')
     const vouchers = before ? this.#claims.vouchersOf(before.list) : []
-    const isBetter = !isHearsay && (vouchers.length === 0 || (isTrusted(peerId) && !vouchers.some(isTrusted)))
+    const isBetter = !isRelayed && (vouchers.length === 0 || (isTrusted(peerId) && !vouchers.some(isTrusted)))
     if (!isBetter && !isItsTurn()) return undefined
     // A change of list discards what has arrived, which a stranger could otherwise do whenever the publisher drops out.
     if (before?.partial.doneBytes && vouchers.some(isTrusted) && !isTrusted(peerId))
@@ -172,20 +172,20 @@ export class Filling {
     // Only now, so that a list that does not fit leaves the current one running.
     before?.end()
     this.#partial.signed = signed?.bytes
-    this.#supply = new Supply(this.#partial, self)
+    this.#swarm = new Swarm(this.#partial, self)
     if (last !== undefined) {
       this.#turns.set(last, (this.#turns.get(last) ?? 0) + 1)
       onTooSlow(last)
     }
     const endsMs = performance.now() + turnMs * 2 ** (this.#turns.get(peerId) ?? 0)
     this.#turn = { peerId, endsMs, keptBytes: this.#partial.doneBytes }
-    onSupply(this.#supply)
+    onSwarm(this.#swarm)
     // A late piece of the old list would overwrite one that has already been hashed.
     await (before ?? this.#refuted)?.drained()
     // Pieces of the old list may have landed since the switch.
     if (isResized && !signal.aborted) this.#partial.wipe()
     this.#refuted = undefined
-    return this.#supply
+    return this.#swarm
   }
 
   /** Charges the pieces that a change of list discards to the peer whose turn it was. */

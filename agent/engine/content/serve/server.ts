@@ -57,7 +57,7 @@ export type PieceServerInit = {
   /** Shared with whatever else sends pieces to peers. */
   uploads?: Uploads
   /** Limits the responses that are not pieces. */
-  sideTraffic?: OutputLimit
+  protocolTraffic?: OutputLimit
   recipients?: Recipients
   /** Counts bytes served to a peer; `isBegin` if they include the start of the blob. */
   onServed?: (digest: Digest, bytes: number, isBegin: boolean) => void
@@ -169,13 +169,13 @@ export class PieceServer implements AsyncDisposable {
   }
 
   #limited(frames: Frames | BulkFrames, peerId: string): Parameters<typeof answerPieces>[0] {
-    const { sideTraffic } = this.#init
+    const { protocolTraffic } = this.#init
     return {
       read: frames.read.bind(frames),
       writeBytes: frames.writeBytes.bind(frames),
       turn: frames.turn.bind(frames),
       async write(bytes, signal) {
-        if (sideTraffic?.appliesTo(peerId)) await sideTraffic.turn(peerId, bytes.byteLength, signal)
+        if (protocolTraffic?.appliesTo(peerId)) await protocolTraffic.turn(peerId, bytes.byteLength, signal)
         await frames.write(bytes, signal)
       },
     }

@@ -28,8 +28,8 @@ import { SetupTime } from '../limits/setup-time.ts'
 import { type Holder, yielding } from '../limits/yielding.ts'
 import { relayIn } from '../relay/relay-transport.ts'
 import { isQuic } from '../transports/quic.ts'
-import { Familiar } from './familiar.ts'
 import type { Gate } from './gate.ts'
+import { MemberAddresses } from './member-addresses.ts'
 
 /** About 15 KB per socket. The kernel hands over up to 511 at once, so a lower limit could evict an honest peer before its data is read. */
 const UNPROVEN_MAX = 1_024
@@ -51,9 +51,9 @@ const WAITING_BYTES_MAX = 64 * 1024
 /** Requests for a handshake are remembered for one or two periods. A period ends early when it has seen this many keys: about 1 MB. */
 const ASKED = { periodMs: 60_000, max: 16_384 }
 /** Once members' ranges hold this many handshakes that prove nothing, only those with at most `askedMax` recent requests still go first. */
-const FAMILIAR = { handshakesMax: HANDSHAKES_MAX / 2, askedMax: 4 }
+const MEMBER_RANGES = { handshakesMax: HANDSHAKES_MAX / 2, askedMax: 4 }
 /** A member's own address goes before its neighbours until it has had this many recent handshakes, since a flood may come from behind the same NAT. */
-const FAMILIAR_HOST_HANDSHAKES_MAX = 16
+const MEMBER_HOST_HANDSHAKES_MAX = 16
 /** `/multistream/1.0.0` as a frame. A dialler may wait for our answer before it sends more. */
 const HEADER_BYTES = 20
 /** The first Noise message is an ephemeral key, after a length of two bytes. */
@@ -63,9 +63,9 @@ type Newcomer = Holder & {
   readonly raw: MultiaddrConnection
   /** A range that members have used is a site of its own. */
   readonly site: string
-  readonly isFamiliar: boolean
+  readonly isMemberRange: boolean
   /** Whether a member has used this very address. */
-  readonly isFamiliarHost: boolean
+  readonly isMemberHost: boolean
   activeMs: number
   /** True when its handshake may start, false if it closed before. */
   readonly turn: PromiseWithResolvers<boolean>
@@ -86,8 +86,8 @@ export class Newcomers {
   readonly #handshakes = new Set<Newcomer>()
   /** Those of them that are older than HANDSHAKE_MS, oldest first. */
   readonly #expired = new Set<Newcomer>()
-  readonly #familiar: Familiar
-  readonly #familiarHosts: Familiar
+  readonly #memberRanges: MemberAddresses
+  readonly #memberHosts: MemberAddresses
   readonly #times = new WeakMap<MessageStream, SetupTime>()
   readonly #budget = new CpuBudget(HANDSHAKES_SHARE)
   readonly #charge: (cpuMs: number) => void
@@ -108,26 +108,26 @@ export class Newcomers {
   ) {
     this.#charge = charge
     this.#gate = gate
-    this.#familiar = new Familiar(gate)
-    this.#familiarHosts = new Familiar(gate)
+    this.#memberRanges = new MemberAddresses(gate)
+    this.#memberHosts = new MemberAddresses(gate)
     for (const { peerId, addresses, range = [] } of seen.toReversed()) {
       const announced = addresses.flatMap((address) => hostIn(multiaddr(address)) ?? [])
-      for (const host of announced) this.#familiarHosts.note(host, peerId)
-      for (const one of announced.map(rangeOf).concat(range)) this.#familiar.note(one, peerId)
+      for (const host of announced) this.#memberHosts.note(host, peerId)
+      for (const one of announced.map(rangeOf).concat(range)) this.#memberRanges.note(one, peerId)
     }
   }
 
   /** The address ranges that members have used, the latest last. */
-  familiar(): string[] {
-    return this.#familiar.list().filter((group) => !group.startsWith('relay '))
+  memberRanges(): string[] {
+    return this.#memberRanges.list().filter((group) => !group.startsWith('relay '))
   }
 
-  isFamiliar(range: string): boolean {
-    return this.#familiar.has(range)
+  isMemberRange(range: string): boolean {
+    return this.#memberRanges.has(range)
   }
 
-  isFamiliarHost(host: string): boolean {
-    return this.#familiarHosts.has(host)
+  isMemberHost(host: string): boolean {
+    return this.#memberHosts.has(host)
   }
 
   /** For libp2p's `connectionGater`. Connections that pass here are then checked by `others`. */
@@ -183,15 +183,15 @@ export class Newcomers {
     const host = hostIn(raw.remoteAddr)
     // A relay can make up any number of peers, so they share one range.
     const group = host === undefined ? `relay ${relayIn(raw.remoteAddr)}` : rangeOf(host)
-    const isFamiliar = this.#familiar.has(group)
-    const site = isFamiliar ? group : siteOf(group)
+    const isMemberRange = this.#memberRanges.has(group)
+    const site = isMemberRange ? group : siteOf(group)
     const newcomer: Newcomer = {
       raw,
       group,
       host,
       site,
-      isFamiliar,
-      isFamiliarHost: host !== undefined && this.isFamiliarHost(host),
+      isMemberRange,
+      isMemberHost: host !== undefined && this.isMemberHost(host),
       activeMs: performance.now(),
       turn: Promise.withResolvers(),
     }
@@ -252,14 +252,14 @@ export class Newcomers {
   }
 
   #noteMember({ group, host }: Pick<Holder, 'group' | 'host'>, peerId: string): void {
-    this.#familiar.note(group, peerId)
-    if (host !== undefined) this.#familiarHosts.note(host, peerId)
+    this.#memberRanges.note(group, peerId)
+    if (host !== undefined) this.#memberHosts.note(host, peerId)
   }
 
   #makeRoom(group: string): void {
     if (this.#all.size < UNPROVEN_MAX) return
     const waiting = [...this.#all.values()].filter((one) => !this.#handshakes.has(one))
-    const others = waiting.filter(({ isFamiliar }) => !isFamiliar)
+    const others = waiting.filter(({ isMemberRange }) => !isMemberRange)
     const idle = waiting.length - others.length <= SPARED_MAX ? others : waiting
     yielding(idle, group)?.raw.abort(new Error('silent connection evicted to make room for another'))
   }
@@ -295,9 +295,11 @@ export class Newcomers {
     for (const { site } of this.#handshakes) underWay.set(site, (underWay.get(site) ?? 0) + 1)
     const ranges = this.#asked
     const begunBy = ({ host = '' }: Newcomer) => this.#begun.of(host)
-    const isMembers = (one: Newcomer) => one.isFamiliarHost && begunBy(one) < FAMILIAR_HOST_HANDSHAKES_MAX
-    const isFlooded = [...this.#handshakes].filter(({ isFamiliar }) => isFamiliar).length >= FAMILIAR.handshakesMax
-    const goesFirst = (one: Newcomer) => one.isFamiliar && (!isFlooded || ranges.of(one.group) <= FAMILIAR.askedMax)
+    const isMembers = (one: Newcomer) => one.isMemberHost && begunBy(one) < MEMBER_HOST_HANDSHAKES_MAX
+    const isFlooded =
+      [...this.#handshakes].filter(({ isMemberRange }) => isMemberRange).length >= MEMBER_RANGES.handshakesMax
+    const goesFirst = (one: Newcomer) =>
+      one.isMemberRange && (!isFlooded || ranges.of(one.group) <= MEMBER_RANGES.askedMax)
     const compare = (a: Newcomer, b: Newcomer) =>
       (underWay.get(a.site) ?? 0) - (underWay.get(b.site) ?? 0) ||
       Number(goesFirst(b)) - Number(goesFirst(a)) ||
@@ -309,16 +311,16 @@ export class Newcomers {
     let next: Newcomer | undefined
     const dueMs = performance.now() + RANGE.burst * RANGE.everyMs
     for (const one of this.#waiting) {
-      const mayBegin = one.isFamiliar || (this.#paidMs.get(one.site) ?? 0) < dueMs
+      const mayBegin = one.isMemberRange || (this.#paidMs.get(one.site) ?? 0) < dueMs
       if (mayBegin && (next === undefined || compare(one, next) <= 0)) next = one
     }
     return next
   }
 
-  #bill({ isFamiliar, site }: Newcomer): void {
+  #bill({ isMemberRange, site }: Newcomer): void {
     const nowMs = performance.now()
     for (const [one, paidMs] of this.#paidMs) if (paidMs <= nowMs) this.#paidMs.delete(one)
-    if (!isFamiliar) this.#paidMs.set(site, (this.#paidMs.get(site) ?? nowMs) + RANGE.everyMs)
+    if (!isMemberRange) this.#paidMs.set(site, (this.#paidMs.get(site) ?? nowMs) + RANGE.everyMs)
   }
 
   readonly #pay = (workedMs: number): void => {

@@ -5,7 +5,7 @@
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { hostIn, isPublicHost, rangeOf } from '../addresses.ts'
 import { isFirstToDial } from '../admission/duplicates.ts'
-import type { Hearsay } from './hearsay.ts'
+import type { AddressClaims } from './address-claims.ts'
 
 /** Far more than a node keeps connected. Whoever named the most loses one, failed candidates first, but no member. */
 const CANDIDATES_MAX = 1_000
@@ -35,7 +35,7 @@ export type Candidate = {
   isMember: boolean
   /** The ranges of `addresses`, kept for the same reason. */
   ranges: string[]
-  /** Whose share of the list it uses: a source in the sense of hearsay.ts. */
+  /** Whose share of the list it uses: a source in the sense of address-claims.ts. */
   readonly namedBy: string
   source: Source
   failures: number
@@ -46,22 +46,22 @@ export type Candidate = {
   sightedMs?: number | undefined
 }
 
-type Origins = Pick<Hearsay, 'sourceOf' | 'senderOf'>
+type Origins = Pick<AddressClaims, 'sourceOf' | 'senderOf'>
 
 export class Candidates {
   readonly #self: string
   readonly #random: () => number
   readonly #isMember: (peerId: string) => boolean
-  readonly #hearsay: Origins
+  readonly #addressClaims: Origins
   readonly #known = new Map<string, Candidate>()
 
   constructor(
     self: string,
     random: () => number = Math.random,
     isMember: (peerId: string) => boolean = () => false,
-    hearsay: Origins = { sourceOf: () => '', senderOf: () => '' },
+    addressClaims: Origins = { sourceOf: () => '', senderOf: () => '' },
   ) {
-    this.#hearsay = hearsay
+    this.#addressClaims = addressClaims
     this.#isMember = isMember
     this.#self = self
     this.#random = random
@@ -91,7 +91,7 @@ export class Candidates {
         own: isOwn ? merge(addresses, []) : [],
         isMember,
         ranges: rangesOf(addresses.slice(0, ADDRESSES_MAX)),
-        namedBy: this.#hearsay.sourceOf(peerId),
+        namedBy: this.#addressClaims.sourceOf(peerId),
         source,
         failures: 0,
         dueMs: politeMs,
@@ -100,7 +100,7 @@ export class Candidates {
       return
     }
     const hasMoved = source === 'network' && addresses.some((one) => !known.addresses.some((old) => old.equals(one)))
-    // Anyone can make claims in the DHT or on the LAN, so they never displace known addresses. The dialler also gets them from hearsay.ts.
+    // Anyone can make claims in the DHT or on the LAN, so they never displace known addresses. The dialler also gets them from address-claims.ts.
     const isClaim = source === 'dht' || source === 'lan'
     known.addresses = isClaim ? merge(known.addresses, addresses) : merge(addresses, known.addresses)
     known.ranges = rangesOf(known.addresses)
@@ -189,7 +189,7 @@ export class Candidates {
     const strangers = [...this.#known.values()].filter(({ isMember }) => !isMember)
     const ofSource = fullest(strangers, ({ namedBy }) => namedBy)
     let worst: Candidate | undefined
-    for (const one of fullest(ofSource, ({ peerId }) => this.#hearsay.senderOf(peerId))) {
+    for (const one of fullest(ofSource, ({ peerId }) => this.#addressClaims.senderOf(peerId))) {
       const isWorse = worst === undefined || (one.failures - worst.failures || worst.heardMs - one.heardMs) > 0
       if (isWorse) worst = one
     }

@@ -21,7 +21,7 @@ const OVERHEAD_BYTES = 200
 /** A member may hold this many times as much as a range of strangers, so even the largest entry of a member outlasts the smallest of a stranger. */
 const MEMBER_SHARES = 100
 /** Peers that we have only heard of share one group. */
-const HEARSAY: Standing = { isMember: false, group: '' }
+const NEVER_MET: Standing = { isMember: false, group: '' }
 /** An honest peer entry is 1 to 3 KB; libp2p takes up to 80 KB of addresses from a stranger. */
 const ENTRY_BYTES_MAX = 16 * 1024
 /** Providers of one content id. A finder asks for 20. */
@@ -68,7 +68,7 @@ export class BoundedDatastore extends BaseDatastore {
     const [section, parent] = [this.#sectionOf(name), parentOf(name)]
     // The DHT accepts a provider record only from the provider itself.
     const peer = name.slice(parent.length + 1)
-    const standing = this.#owners.standingOf(peer) ?? section.entries.get(name)?.standing ?? HEARSAY
+    const standing = this.#owners.standingOf(peer) ?? section.entries.get(name)?.standing ?? NEVER_MET
     // A copy, since a view would keep its whole buffer.
     const entry = { name, value: new Uint8Array(value), peer, standing: { ...standing, group: siteOf(standing.group) } }
     this.#remove(name)

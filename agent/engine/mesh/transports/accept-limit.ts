@@ -12,9 +12,9 @@ import { interceptAccepts } from '../patches/tcp.ts'
 /** For all sites (/24, /48) together. More than can get handshakes. */
 export const ACCEPTS = { burst: 2_048, everyMs: 10 }
 /** The same for ranges that members have used. They need a limit too: a stranger can share one, or forward a member's connection from its own. */
-export const FAMILIAR_ACCEPTS = { burst: 2_048, everyMs: 5 }
+export const MEMBER_RANGE_ACCEPTS = { burst: 2_048, everyMs: 5 }
 /** On top of that, for the very addresses that members have used, so that their neighbours cannot use it up. */
-const FAMILIAR_HOST_ACCEPTS = { burst: 256, everyMs: 50 }
+const MEMBER_HOST_ACCEPTS = { burst: 256, everyMs: 50 }
 /**
  * Node accepts one connection in each turn of the event loop, so while the loop is saturated the kernel's queue grows, and members wait in it too.
  * A stranger's connection then counts as several.
@@ -26,29 +26,29 @@ export const SILENT = { max: 2_048, ms: 10_000 }
 export const BACKLOG = 4_096
 
 /** The ranges and addresses that members have used. They have their own room and budgets. */
-type Known = { isFamiliar(range: string): boolean; isFamiliarHost(host: string): boolean }
+type Known = { isMemberRange(range: string): boolean; isMemberHost(host: string): boolean }
 
 export function withAcceptLimit<Components>(
   factory: (components: Components) => Transport,
   known: Known,
 ): (components: Components) => Transport {
-  const budgets = { familiar: siteBudget(FAMILIAR_ACCEPTS), other: siteBudget(ACCEPTS) }
-  const hostBudget = siteBudget(FAMILIAR_HOST_ACCEPTS)
+  const budgets = { member: siteBudget(MEMBER_RANGE_ACCEPTS), other: siteBudget(ACCEPTS) }
+  const hostBudget = siteBudget(MEMBER_HOST_ACCEPTS)
   const isSaturated = saturation()
   return (components) => {
     const transport = factory(components)
     const create = transport.createListener.bind(transport)
     transport.createListener = (options) => {
       const listener = create(options)
-      const silent = { familiar: new Silent(), other: new Silent() }
+      const silent = { member: new Silent(), other: new Silent() }
       interceptAccepts(listener, (socket, pass) => {
         const host = socket.remoteAddress
         if (host === undefined) return void socket.destroy()
         const range = rangeOf(host)
-        const kind = known.isFamiliar(range) ? 'familiar' : 'other'
+        const kind = known.isMemberRange(range) ? 'member' : 'other'
         silent[kind].whenSpoken(socket, siteOf(range), () => {
           const weight = kind === 'other' && isSaturated() ? SATURATED.weight : 1
-          if ((known.isFamiliarHost(host) && hostBudget(host)) || budgets[kind](host, weight)) pass()
+          if ((known.isMemberHost(host) && hostBudget(host)) || budgets[kind](host, weight)) pass()
           else socket.destroy()
         })
       })

@@ -5,8 +5,9 @@
  * On a path that silently drops large packets, TCP connects and then stalls, whereas QUIC finds a packet size that passes. So QUIC goes first for a peer
  * whose new TCP connections keep stalling.
  *
- * libp2p's dial queue is only for addresses that the user, a token or a member itself gave. All others are hearsay: they are dialled beside the queue,
- * within a limit of their own (peering/dial-limit.ts). In the queue they would hold its slots, and be merged with dials to the same peer.
+ * libp2p's dial queue is only for addresses that the user, a token or a member itself gave. All others are unverified,
+ * and are dialled beside the queue, within a limit of their own (peering/dial-limit.ts). In the queue they would hold its
+ * slots, and be merged with dials to the same peer.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection, Libp2p, PeerId } from '@libp2p/interface'
@@ -18,8 +19,8 @@ import { byReach, hostIn, peerIdIn, withPeer } from '../addresses.ts'
 import { duplicateOf } from '../admission/duplicates.ts'
 import { refusalIn } from '../admission/refusals.ts'
 import { dialBeside } from '../patches/libp2p.ts'
+import type { AddressClaims } from '../peering/address-claims.ts'
 import { DialLimit } from '../peering/dial-limit.ts'
-import type { Hearsay } from '../peering/hearsay.ts'
 import { isRelayed } from '../relay/relay-transport.ts'
 import { ADDRESSES_PER_PEER_MAX, DIAL_ADDRESS_MS_MAX, DIALS_MAX, type Services } from '../stack.ts'
 import { isQuic } from './quic.ts'
@@ -29,7 +30,7 @@ const DIAL_MS_MAX = 10_000
 /** TCP is faster for bulk data and detects dead peers at once, so it gets a head start long enough for a transoceanic handshake. */
 const QUIC_AFTER_MS = 400
 /** Head start for a member's own addresses, for the same reason. */
-const HEARSAY_AFTER_MS = 400
+const UNVERIFIED_AFTER_MS = 400
 /** Head start for known addresses. A lookup cannot wait for them to fail: a stranger may have named silent ones. */
 const LOOKUP_AFTER_MS = 1_500
 /** Dialled in parallel. */
@@ -50,7 +51,7 @@ export type DiallerOptions = {
   /** Whether this node can dial QUIC. */
   hasQuic: boolean
   isDirect: (peer: PeerId) => boolean
-  hearsay: Pick<Hearsay, 'claims'>
+  addressClaims: Pick<AddressClaims, 'claims'>
   /** The addresses that a member itself gave; undefined for a stranger. libp2p has none for a member that this node has not met since its start. */
   announced: (peerId: string) => readonly Multiaddr[] | undefined
   log: Log
@@ -66,9 +67,9 @@ export class Dialler {
   readonly #options: DiallerOptions
   /** By peer id, with the performance.now() time of the last one. */
   readonly #stalls = new Map<string, { count: number; ms: number; isMember: boolean }>()
-  /** Hearsay about members, and about peers that the user named, does not wait for hearsay about strangers. */
+  /** Unverified addresses of members, and of peers that the user named, do not wait for those of strangers. */
   readonly #limits = { needed: new DialLimit(), others: new DialLimit() }
-  /** Dials on hearsay that are under way, by address. */
+  /** Dials to unverified addresses that are under way, by address. */
   readonly #attempts = new Map<string, { done: Promise<string>; signal: AbortSignal }>()
   readonly #queued: Way = {
     series: async (addresses, signal) => String((await this.#options.node.dial([...addresses], { signal })).remotePeer),
@@ -80,7 +81,7 @@ export class Dialler {
     this.#options = options
   }
 
-  /** Dials one peer by addresses that are not hearsay, and resolves with its peer id, also when it was connected before. */
+  /** Dials one peer by trusted addresses, and resolves with its peer id, also when it was connected before. */
   dial(addresses: readonly Multiaddr[], signal: AbortSignal): Promise<string> {
     // Invented members can fill the queue with silent addresses.
     if (this.#options.node.getDialQueue().length >= DIALS_MAX) return this.dialUnqueued(addresses, signal)
@@ -101,10 +102,10 @@ export class Dialler {
     const limited = withTimeout(DIAL_MS_MAX, outer)
     const others = (signal: AbortSignal) => this.#dialClaims(peer, heard, own, limit, signal)
     if (own.length === 0) await others(limited)
-    else await staggered((signal) => this.#dial(own, this.#queued, signal), others, HEARSAY_AFTER_MS, limited)
+    else await staggered((signal) => this.#dial(own, this.#queued, signal), others, UNVERIFIED_AFTER_MS, limited)
   }
 
-  /** For the DHT's queries. Strangers steer them, so even a member is dialled as hearsay. */
+  /** For the DHT's queries. Strangers steer them, so even a member's addresses count as unverified. */
   async dialQueried(peer: PeerId, signal: AbortSignal): Promise<void> {
     await this.#dialClaims(peer, await this.#stored(peer), [], this.#limits.others, withTimeout(DIAL_MS_MAX, signal))
   }
@@ -210,12 +211,12 @@ export class Dialler {
     limit: DialLimit,
     outer: AbortSignal,
   ): Promise<string> {
-    const { node, hearsay, hasQuic, isDirect } = this.#options
+    const { node, addressClaims, hasQuic, isDirect } = this.#options
     if (peer.equals(node.peerId)) throw new Error('that is this node')
     if (isDirect(peer)) return peer.toString()
     const over = new AbortController()
     const signal = AbortSignal.any([outer, over.signal])
-    const dials = hearsay.claims(peer.toString(), heard).flatMap(({ addresses }) => {
+    const dials = addressClaims.claims(peer.toString(), heard).flatMap(({ addresses }) => {
       const left = addresses.filter((one) => (hasQuic || !isQuic(one)) && !except.some((own) => own.equals(one)))
       const one: Way['one'] = (address, limited) => this.#dialLimited(peer, address, limit, limited)
       return left.length === 0 ? [] : [this.#dial(left, { one, series: inSeries(one) }, signal)]

@@ -3,7 +3,7 @@
  *
  * - A site (addresses.ts) that sends masses of tiny frames is blocked for a while. They count only after a handshake, and connections do not
  *   migrate, so the source is not forged.
- * - After many handshakes of strangers (quic-leftovers.ts), the ports are reserved for the sites of members. If that does not help, since anybody can
+ * - After many handshakes of strangers (quic-draining.ts), the ports are reserved for the sites of members. If that does not help, since anybody can
  *   forge a first packet, they take no new connections.
  * - All input is paused while the QUIC thread is stuck (quic-thread.ts).
  *
@@ -37,8 +37,8 @@ const SITES_MAX = 4_096
 export const BLOCK_MS = 10 * 60_000
 /** Of blocked sites, and of members' sites; the oldest go first. Such a program fits twice in the 20 KiB that older kernels allow a socket. */
 const LISTED_MAX = 128
-/** Leftovers from which the ports are reserved, and from which they are closed to new connections. */
-export const LEFTOVERS = { reserved: 256, closed: 768 }
+/** The numbers of draining connections at which the ports are reserved, and closed to new connections. */
+export const DRAINING = { reserved: 256, closed: 768 }
 /** How often reserved ports learn of members' new sites. */
 const RESERVED_LOOK_MS = 5_000
 
@@ -79,16 +79,16 @@ export class QuicFilter implements Disposable {
   /** By site, oldest first, with the timer that ends the block. */
   readonly #blocked = new Map<string, NodeJS.Timeout>()
   readonly #ports: number[] = []
-  readonly #familiar: () => string[]
-  #state: 'open' | keyof typeof LEFTOVERS = 'open'
+  readonly #memberRanges: () => string[]
+  #state: 'open' | keyof typeof DRAINING = 'open'
   #refreshing: NodeJS.Timeout | undefined
   #pauses = 0
   #attach: ReturnType<typeof loadSetFilter> | undefined
 
-  /** `familiar` lists the address ranges of members, the latest last. */
-  constructor(log: Log, familiar: () => string[]) {
+  /** `memberRanges` lists the address ranges of members, the latest last. */
+  constructor(log: Log, memberRanges: () => string[]) {
     this.#log = log
-    this.#familiar = familiar
+    this.#memberRanges = memberRanges
   }
 
   /** Counts frames that shared a datagram. Returns false if the host's site is blocked. */
@@ -121,9 +121,9 @@ export class QuicFilter implements Disposable {
     return this.#ports.includes(port)
   }
 
-  /** Takes the number of leftovers whenever it changes. */
-  restrict(leftovers: number): void {
-    const state = leftovers >= LEFTOVERS.closed ? 'closed' : leftovers >= LEFTOVERS.reserved ? 'reserved' : 'open'
+  /** Takes the number of draining connections whenever it changes. */
+  restrict(draining: number): void {
+    const state = draining >= DRAINING.closed ? 'closed' : draining >= DRAINING.reserved ? 'reserved' : 'open'
     if (state === this.#state) return
     this.#state = state
     this.#log.info({ state }, 'quic.ports_restricted')
@@ -163,13 +163,13 @@ export class QuicFilter implements Disposable {
   #program(): Instruction[] {
     if (this.#pauses > 0) return [DROP]
     if (this.#blocked.size === 0 && this.#state === 'open') return [ACCEPT]
-    const familiar = [...new Set(this.#familiar().map(siteOf).reverse())].slice(0, LISTED_MAX)
+    const memberRanges = [...new Set(this.#memberRanges().map(siteOf).reverse())].slice(0, LISTED_MAX)
     const dropAtPorts: Instruction[] = [[OP.loadHalf, 0, 0, UDP.destinationPort], ...ifAmong(this.#ports, DROP)]
     return [
       ...(this.#state === 'closed' ? ifInitial(dropAtPorts) : []),
       ...LOAD_KEY,
       ...ifAmong([...this.#blocked.keys()].map(keyOf), DROP),
-      ...(this.#state === 'open' ? [] : [...ifAmong(familiar.map(keyOf), ACCEPT), ...dropAtPorts]),
+      ...(this.#state === 'open' ? [] : [...ifAmong(memberRanges.map(keyOf), ACCEPT), ...dropAtPorts]),
       ACCEPT,
     ]
   }

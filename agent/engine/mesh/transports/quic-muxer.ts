@@ -44,7 +44,7 @@ const NOTHING = new Uint8Array()
 type StrangerLimits = {
   /** Counts tiny frames, and returns false if there were too many. */
   charge(packedFrames: number): boolean
-  /** Counts the input that the native code keeps after the connection's end (quic-leftovers.ts). */
+  /** Counts the input that the native code keeps after the connection's end (quic-draining.ts). */
   leave(unreadBytes: number): void
   /** Whether it keeps too much of that. */
   isFull(): boolean

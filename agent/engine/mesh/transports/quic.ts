@@ -34,8 +34,8 @@ import type { Gate } from '../admission/gate.ts'
 import { STREAMS_MAX } from '../limits/stream-counts.ts'
 import { transportOf } from '../patches/connection.ts'
 import { QuicConnection } from './quic-connection.ts'
-import { LEFTOVERS, QuicFilter } from './quic-filter.ts'
-import { Leftovers, UnreadLeftovers } from './quic-leftovers.ts'
+import { DrainingConnections, DrainingInput } from './quic-draining.ts'
+import { DRAINING, QuicFilter } from './quic-filter.ts'
 import { endpointOf, QuicListener } from './quic-listener.ts'
 import { CONNECTION_WINDOW_BYTES, QuicMuxer } from './quic-muxer.ts'
 import { disableReceiveOffload, wildcardPorts } from './quic-sockets.ts'
@@ -52,7 +52,7 @@ const IDLE_MS = 5_000
 const KEEP_ALIVE_MS = 1_000
 /** Buffer size of dialling sockets; the system may grant less. */
 const SOCKET_BYTES = 2 * 1024 * 1024
-/** With more leftovers of dials than this, only members' address ranges are dialled. */
+/** With more dialled connections draining than this, only members' address ranges are dialled. */
 const DIALLED_MAX = 256
 /** The session tickets that rustls keeps for one server name. All peers have the same name. */
 const TICKETS_MAX = 8
@@ -70,7 +70,7 @@ export type QuicInit = {
   /** Resolves when the next inbound connection may be set up, and charges for that. */
   turn: () => Promise<void>
   /** The address ranges that members have used, the latest last. */
-  familiar: () => string[]
+  memberRanges: () => string[]
   taken?: TakenPorts | undefined
   log: Log
 }
@@ -89,15 +89,15 @@ export class Quic implements AsyncDisposable {
   readonly #punched = new WeakSet<MultiaddrConnection>()
   /** Where members' QUIC connections came from, including those that were refused as duplicates. */
   readonly #from = new Map<string, { place: Place; ms: number }>()
-  readonly #dialled = new Leftovers()
-  readonly #accepted = new Leftovers(() => this.#restrict())
-  readonly #unread = new UnreadLeftovers(() => this.#restrict())
+  readonly #dialled = new DrainingConnections()
+  readonly #accepted = new DrainingConnections(() => this.#restrict())
+  readonly #unread = new DrainingInput(() => this.#restrict())
   #counting: Promise<void> | undefined
   #components: Components | undefined
 
   private constructor(init: QuicInit) {
     this.#init = init
-    this.#filter = new QuicFilter(init.log, init.familiar)
+    this.#filter = new QuicFilter(init.log, init.memberRanges)
     const config = {
       privateKeyProto: new Uint8Array(privateKeyToProtobuf(init.privateKey)),
       maxIdleTimeout: IDLE_MS,
@@ -188,7 +188,7 @@ export class Quic implements AsyncDisposable {
     signal.throwIfAborted()
     const { address: host, port } = endpointOf(address)
     const isFull = this.#dialled.count >= DIALLED_MAX || this.#unread.fullness >= 1
-    if (!isPunched && isFull && !this.#init.familiar().includes(rangeOf(host)))
+    if (!isPunched && isFull && !this.#init.memberRanges().includes(rangeOf(host)))
       throw new Error('too many strangers were dialled over QUIC lately')
     const upgrade = async (raw: QuicConnection) => {
       signal.throwIfAborted()
@@ -263,7 +263,7 @@ export class Quic implements AsyncDisposable {
   }
 
   #restrict(): void {
-    this.#filter.restrict(Math.max(this.#accepted.count, Math.floor(this.#unread.fullness * LEFTOVERS.reserved)))
+    this.#filter.restrict(Math.max(this.#accepted.count, Math.floor(this.#unread.fullness * DRAINING.reserved)))
   }
 
   #isMember({ remotePeer }: Pick<Connection, 'remotePeer'>): boolean {

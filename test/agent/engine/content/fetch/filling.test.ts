@@ -3,7 +3,7 @@ import { setImmediate as nextTurn } from 'node:timers/promises'
 import { expect, test, vi } from 'vitest'
 import { Filling } from '../../../../../agent/engine/content/fetch/filling.ts'
 import type { Stated } from '../../../../../agent/engine/content/fetch/statements.ts'
-import type { Supply } from '../../../../../agent/engine/content/fetch/supply.ts'
+import type { Swarm } from '../../../../../agent/engine/content/fetch/swarm.ts'
 import { OPEN_NETWORK_ID } from '../../../../../agent/engine/content/publication-key.ts'
 import { listOf } from '../../../../../agent/engine/content/store/piece-lists.ts'
 import { digestOf, never, Store } from '../peers.ts'
@@ -19,13 +19,13 @@ test.each(['replaced', 'refuted'])('a new list is not used until the sources of 
     blobs: store.blobs,
     turnMs: 1_000,
     isTrusted: () => false,
-    onSupply: vi.fn(),
+    onSwarm: vi.fn(),
     onTooSlow: vi.fn(),
     onFault: vi.fn(),
     onLie: vi.fn(),
     signal: never,
   })
-  const old = (await filling.settle(stated(EVIL), 'liar', () => true)) as Supply
+  const old = (await filling.settle(stated(EVIL), 'liar', () => true)) as Swarm
   old.join('liar', 'all')
   await old.partial.write(0, EVIL)
   if (how === 'refuted') expect(await filling.conclude(old)).toBe('wrong')
@@ -36,6 +36,6 @@ test.each(['replaced', 'refuted'])('a new list is not used until the sources of 
   expect(start).not.toHaveBeenCalled()
   old.leave('liar')
   await Promise.all(settling)
-  expect(start).toHaveBeenLastCalledWith(filling.supply)
+  expect(start).toHaveBeenLastCalledWith(filling.swarm)
   await old.partial.leave()
 })

@@ -182,12 +182,12 @@ describe('newcomers', () => {
   test('of ranges that have as many under way, one where members were before goes first', async () => {
     const newcomers = new Newcomers(GATE, charge, seenAt('/ip4/192.0.2.9/tcp/7477', '/dns4/host.example/tcp/1'))
     const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX)
-    const [familiar, other] = [arrive(newcomers, '192.0.2.1', 1), arrive(newcomers, '203.0.113.1', 1)]
-    for (const socket of [...flood.sockets, ...familiar.sockets, ...other.sockets]) socket.say()
+    const [memberRanges, other] = [arrive(newcomers, '192.0.2.1', 1), arrive(newcomers, '203.0.113.1', 1)]
+    for (const socket of [...flood.sockets, ...memberRanges.sockets, ...other.sockets]) socket.say()
     await settled()
     newcomers.proven(flood.sockets[0] as Socket, 'member')
     await settled()
-    expect([familiar.begun.length, other.begun.length]).toEqual([1, 0])
+    expect([memberRanges.begun.length, other.begun.length]).toEqual([1, 0])
   })
 
   test('a member that has proven itself makes room for the next at once, a stranger does not', async () => {
@@ -309,7 +309,7 @@ describe('newcomers', () => {
     expect(dripping.map(({ status }) => status)).toEqual(['aborted', 'aborted'])
   })
 
-  test('costly handshakes slow a flood down even in a familiar range, and another member waits only a moment', async () => {
+  test('costly handshakes slow a flood down even in a member’s range, and another member waits only a moment', async () => {
     const newcomers = new Newcomers(GATE, charge, seenAt('/ip4/192.0.2.9/tcp/1', '/ip4/203.0.113.9/tcp/1'))
     const { sockets, begun } = arrive(newcomers, '192.0.2.1', 200)
     for (const socket of sockets) socket.say()
@@ -334,7 +334,7 @@ describe('newcomers', () => {
     for (let nth = 0; nth < 1_100; nth++)
       for (const socket of arrive(newcomers, `45.${nth >> 8}.${nth % 256}.1`, 1).sockets)
         newcomers.proven(socket, 'roamer')
-    expect([newcomers.familiar().length, newcomers.isFamiliar('192.0.2')]).toEqual([9, true])
+    expect([newcomers.memberRanges().length, newcomers.isMemberRange('192.0.2')]).toEqual([9, true])
   })
 
   test('a flood from many members’ ranges leaves a turn for a new address', async () => {
@@ -349,14 +349,14 @@ describe('newcomers', () => {
     expect(honest.begun).toHaveLength(1)
   })
 
-  test('a range stays familiar until every member that has used it is revoked', () => {
+  test('a range counts as a member’s until every member that has used it is revoked', () => {
     const network = new TestNetwork()
     const keys = [ephemeralNodeKey(), ephemeralNodeKey()]
     const seen = keys.map(({ peerId }) => ({ peerId, addresses: ['/ip4/192.0.2.9/tcp/1'] }))
     const newcomers = new Newcomers(new Gate({ party: network.member(), log: quiet }), charge, seen)
     const left = keys.map(({ publicKey }) => {
       network.revoke(publicKey)
-      return newcomers.familiar().length
+      return newcomers.memberRanges().length
     })
     expect(left).toEqual([1, 0])
   })

@@ -1,7 +1,7 @@
 /** With `upload_rate`, what any protocol sends to strangers is limited. */
 import { randomBytes } from 'node:crypto'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
-import { SideTraffic } from '../../../../../agent/engine/content/serve/side-traffic.ts'
+import { ProtocolTraffic } from '../../../../../agent/engine/content/serve/protocol-traffic.ts'
 import { Topic } from '../../../../../agent/engine/mesh/gossip.ts'
 import { Frames } from '../../../../../protocols/frame.ts'
 import { soon } from '../../../../support/waiting.ts'
@@ -13,7 +13,7 @@ const BYTES = randomBytes(768 * 1024)
 describe.each(['/ip4/127.0.0.1/tcp/0', '/ip4/127.0.0.1/udp/0/quic-v1'])('over %s', (listen) => {
   async function send(opener: 'sender' | 'peer', isMember: boolean) {
     const [sender, peer] = await Promise.all([startHost({ listen: [listen] }), startHost({ listen: [listen] })])
-    using limit = new SideTraffic({ rateBytes: undefined, isMember: () => isMember, hostOf: () => '192.0.2.1' })
+    using limit = new ProtocolTraffic({ rateBytes: undefined, isMember: () => isMember, hostOf: () => '192.0.2.1' })
     const turn = vi.spyOn(limit, 'turn')
     sender.useOutputLimit(limit)
     const [from, to] = opener === 'sender' ? [sender, peer] : [peer, sender]
@@ -40,7 +40,7 @@ describe.each(['/ip4/127.0.0.1/tcp/0', '/ip4/127.0.0.1/udp/0/quic-v1'])('over %s
 
 it('others’ gossip is dropped instead of queued, and this node’s own is not', async () => {
   const [sender, peer] = await Promise.all([startHost(), startHost()])
-  using limit = new SideTraffic({ rateBytes: 1, isMember: () => false, hostOf: () => '192.0.2.1' })
+  using limit = new ProtocolTraffic({ rateBytes: 1, isMember: () => false, hostOf: () => '192.0.2.1' })
   sender.useOutputLimit(limit)
   using ours = Topic.join(pubsubOf(sender), 'topic', quiet)
   using theirs = Topic.join(pubsubOf(peer), 'topic', quiet)
@@ -60,7 +60,7 @@ it('others’ gossip is dropped instead of queued, and this node’s own is not'
 it('a range gets ahead neither by saving up nor by a large response', async () => {
   vi.useFakeTimers()
   onTestFinished(() => void vi.useRealTimers())
-  using limit = new SideTraffic({ rateBytes: 1, isMember: () => false, hostOf: (peerId) => `${peerId}.1` })
+  using limit = new ProtocolTraffic({ rateBytes: 1, isMember: () => false, hostOf: (peerId) => `${peerId}.1` })
   const { signal } = new AbortController()
   void limit.turn('steady', 2 ** 30, signal)
   for (let nth = 0; nth < 400; nth++) {

@@ -39,13 +39,16 @@ describe('Candidates', () => {
     expect(String(candidates.due(0, nobody, nobody)[0]?.addresses[0])).toBe(String(at[0]))
   })
 
-  test.each(['lan', 'dht', 'network'] as const)("hearsay from the %s never counts as a member's own word", (source) => {
-    const candidates = new Candidates('a', half)
-    const claimed = Array.from({ length: 32 }, (_, nth) => multiaddr(`/ip4/192.0.2.9/tcp/${nth + 1}`))
-    candidates.hear('b', at, 'network', 0)
-    for (const peerId of ['b', 'c']) candidates.hear(peerId, claimed, source, 0, false)
-    expect([candidates.announced('b'), candidates.announced('c')]).toEqual([at, undefined])
-  })
+  test.each(['lan', 'dht', 'network'] as const)(
+    "addressClaims from the %s never counts as a member's own word",
+    (source) => {
+      const candidates = new Candidates('a', half)
+      const claimed = Array.from({ length: 32 }, (_, nth) => multiaddr(`/ip4/192.0.2.9/tcp/${nth + 1}`))
+      candidates.hear('b', at, 'network', 0)
+      for (const peerId of ['b', 'c']) candidates.hear(peerId, claimed, source, 0, false)
+      expect([candidates.announced('b'), candidates.announced('c')]).toEqual([at, undefined])
+    },
+  )
 
   test.each(['lan', 'network'] as const)('claims from the %s about absent members starve no other member', (source) => {
     const candidates = new Candidates('a', half, () => true)

@@ -26,12 +26,12 @@ describe('PeerBook', () => {
     expect(new PeerBook(db).recent(1)).toHaveLength(1)
   })
 
-  test('keeps the range of a member behind a NAT familiar after a restart, also if it has used a relay since', () => {
+  test('keeps the range of a member behind a NAT memberRanges after a restart, also if it has used a relay since', () => {
     const book = new PeerBook(memoryDatabase())
     for (const group of ['198.51.100', '203.0.113', '12D3KooWRelay'])
       book.remember('a', ADDRESSES, { ...MEMBER, group }, 0)
     const gate = { isMember: () => false, revocationTest: () => () => false }
-    expect(new Newcomers(gate, () => undefined, book.recent(1)).familiar()).toEqual(['192.0.2', '203.0.113'])
+    expect(new Newcomers(gate, () => undefined, book.recent(1)).memberRanges()).toEqual(['192.0.2', '203.0.113'])
   })
 
   test('stops writing for strangers that keep connecting, but not for members or peers that it dials', () => {

@@ -6,7 +6,7 @@ import { ephemeralNodeKey } from '../../../../../agent/engine/credentials/keys/n
 import { siteBudget } from '../../../../../agent/engine/mesh/limits/site-budget.ts'
 import {
   ACCEPTS,
-  FAMILIAR_ACCEPTS,
+  MEMBER_RANGE_ACCEPTS,
   SATURATED,
   SILENT,
 } from '../../../../../agent/engine/mesh/transports/accept-limit.ts'
@@ -42,7 +42,7 @@ it.each([1, 4, 100, 5_000].flatMap((ranges) => [1, 16].map((weight) => [ranges, 
 it.each(['strangers', 'members'])(
   'limits a range of %s at a TCP port, where silence is free and others get answers',
   async (whose) => {
-    const rate = whose === 'members' ? FAMILIAR_ACCEPTS : ACCEPTS
+    const rate = whose === 'members' ? MEMBER_RANGE_ACCEPTS : ACCEPTS
     const usual = { ...rate }
     onTestFinished(() => void Object.assign(rate, usual))
     Object.assign(rate, { burst: 2.5, everyMs: 60_000 })

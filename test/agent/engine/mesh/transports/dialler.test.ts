@@ -4,7 +4,7 @@ import { peerIdFromString } from '@libp2p/peer-id'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { expect, it, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../../../agent/engine/credentials/keys/node-key.ts'
-import { Hearsay } from '../../../../../agent/engine/mesh/peering/hearsay.ts'
+import { AddressClaims } from '../../../../../agent/engine/mesh/peering/address-claims.ts'
 import { Dialler } from '../../../../../agent/engine/mesh/transports/dialler.ts'
 import { soon } from '../../../../support/waiting.ts'
 import { quiet } from '../nodes.ts'
@@ -25,7 +25,7 @@ it('prefers QUIC after two new TCP connections have stalled, and still falls bac
     node: node as never,
     hasQuic: true,
     isDirect: () => false,
-    hearsay: new Hearsay(),
+    addressClaims: new AddressClaims(),
     announced: () => [],
     log: quiet,
   })
@@ -52,7 +52,7 @@ it("remembers a member's stalls, and lists them first, however many strangers st
     node: {} as never,
     hasQuic: true,
     isDirect: () => false,
-    hearsay: new Hearsay(),
+    addressClaims: new AddressClaims(),
     announced: () => [],
     log: quiet,
   })
@@ -77,11 +77,11 @@ it('looks a peer up while the silent addresses that a stranger named are still b
   }
   const peerStore = { has: async () => false, merge: async () => undefined }
   const node = { components: { transportManager: { dial } }, peerStore, services: { dht: { findPeer } } }
-  const hearsay = new Hearsay()
+  const addressClaims = new AddressClaims()
   const silent = [1, 2, 3].map((port) => multiaddr(`/ip4/198.51.100.1/tcp/${port}`))
-  hearsay.note('stranger', remotePeer.toString(), silent)
+  addressClaims.note('stranger', remotePeer.toString(), silent)
   const rest = { hasQuic: false, isDirect: () => isDirect, announced: () => undefined, log: quiet }
   // The host's limit, which three silent addresses outlast.
-  await new Dialler({ node: node as never, hearsay, ...rest }).dialKnown(remotePeer, AbortSignal.timeout(10_000))
+  await new Dialler({ node: node as never, addressClaims, ...rest }).dialKnown(remotePeer, AbortSignal.timeout(10_000))
   expect(isDirect).toBe(true)
 })

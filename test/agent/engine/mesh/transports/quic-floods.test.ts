@@ -6,8 +6,12 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import type { Host } from '../../../../../agent/engine/mesh/host.ts'
 import { StrangersTime } from '../../../../../agent/engine/mesh/limits/strangers-time.ts'
-import { BLOCK_MS, LEFTOVERS, QuicFilter } from '../../../../../agent/engine/mesh/transports/quic-filter.ts'
-import { LEFTOVER_MS, Leftovers, UnreadLeftovers } from '../../../../../agent/engine/mesh/transports/quic-leftovers.ts'
+import {
+  DRAINING_MS,
+  DrainingConnections,
+  DrainingInput,
+} from '../../../../../agent/engine/mesh/transports/quic-draining.ts'
+import { BLOCK_MS, DRAINING, QuicFilter } from '../../../../../agent/engine/mesh/transports/quic-filter.ts'
 import { endpointOf } from '../../../../../agent/engine/mesh/transports/quic-listener.ts'
 import { quicSockets, UDP_GRO } from '../../../../../agent/engine/mesh/transports/quic-sockets.ts'
 import { QuicThread } from '../../../../../agent/engine/mesh/transports/quic-thread.ts'
@@ -46,22 +50,22 @@ describe('the listener', () => {
     expect(restrict).toHaveBeenLastCalledWith(3)
   })
 
-  it('forgets leftovers after a while', () => {
+  it('forgets draining connections after a while', () => {
     vi.useFakeTimers()
     onTestFinished(() => void vi.useRealTimers())
     const counts: number[] = []
-    const leftovers = new Leftovers((count) => counts.push(count))
-    leftovers.takeBack()
-    leftovers.add(5)
-    vi.advanceTimersByTime(LEFTOVER_MS / 2)
-    leftovers.add(2)
-    leftovers.takeBack()
-    vi.advanceTimersByTime(LEFTOVER_MS)
+    const draining = new DrainingConnections((count) => counts.push(count))
+    draining.takeBack()
+    draining.add(5)
+    vi.advanceTimersByTime(DRAINING_MS / 2)
+    draining.add(2)
+    draining.takeBack()
+    vi.advanceTimersByTime(DRAINING_MS)
     expect(counts).toEqual([5, 7, 6, 1, 0])
-    leftovers.add(9, 30_000)
-    leftovers.add(1)
-    vi.advanceTimersByTime(5 * LEFTOVER_MS)
-    expect(leftovers.count).toBe(9)
+    draining.add(9, 30_000)
+    draining.add(1)
+    vi.advanceTimersByTime(5 * DRAINING_MS)
+    expect(draining.count).toBe(9)
   })
 
   it('does not follow a peer to another address, which it could forge to have a member’s site blocked', async () => {
@@ -125,17 +129,17 @@ describe('the filter', () => {
 
   it("reserves a port for members' sites, and then closes it to new connections", async () => {
     const [host, other] = [await startHost({ listen: [QUIC] }), await startHost({ listen: [QUIC] })]
-    const familiar = Array.from({ length: 1_000 }, (_, nth) => `127.${1 + (nth >> 8)}.${nth & 255}`)
-    using filter = new QuicFilter(quiet, () => familiar)
+    const memberRanges = Array.from({ length: 1_000 }, (_, nth) => `127.${1 + (nth >> 8)}.${nth & 255}`)
+    using filter = new QuicFilter(quiet, () => memberRanges)
     using _guard = filter.guard(endpointOf(addressesOf(host)[0] ?? multiaddr()).port)
-    filter.restrict(LEFTOVERS.reserved)
+    filter.restrict(DRAINING.reserved)
     await until('strangers are out', async () => !(await answers(host, '127.0.0.1')))
     await until('a member is not', () => answers(host, '127.4.231.7'))
     await until('nor is the other port affected', () => answers(other, '127.0.0.1'))
-    filter.restrict(LEFTOVERS.closed)
+    filter.restrict(DRAINING.closed)
     await until("the member's first packets are dropped", async () => !(await answers(host, '127.4.231.7')))
     await until('its others are not', () => answers(host, '127.4.231.7', 0xe0))
-    filter.restrict(LEFTOVERS.reserved - 1)
+    filter.restrict(DRAINING.reserved - 1)
     await until('it is open again', () => answers(host, '127.0.0.1'))
   })
 
@@ -176,8 +180,8 @@ it('has the kernel join no datagrams, on listening and dialling sockets', async 
 })
 
 it('lets slow strangers reserve the ports, but not close them to members', () => {
-  const unread = new UnreadLeftovers()
+  const unread = new DrainingInput()
   for (let nth = 0; nth < 200; nth++) unread.leave(0, 30_000)
   expect(unread.fullness).toBeGreaterThanOrEqual(1)
-  expect(unread.fullness).toBeLessThan(LEFTOVERS.closed / LEFTOVERS.reserved)
+  expect(unread.fullness).toBeLessThan(DRAINING.closed / DRAINING.reserved)
 })

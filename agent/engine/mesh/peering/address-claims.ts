@@ -25,7 +25,7 @@ const LAN = 'lan'
 export type Claim = { source: string; addresses: Multiaddr[] }
 type Noted = { source: string; texts: string[]; notedMs: number }
 
-export class Hearsay {
+export class AddressClaims {
   readonly #peers = new ClaimTable(CLAIMS_MAX)
   readonly #lan = new ClaimTable(LAN_CLAIMS_MAX)
 

@@ -1,13 +1,13 @@
 /** Who of several sources is asked for what when some are slow: shares are left to leechers only as long as they bring them. */
 import { describe, expect, test } from 'vitest'
-import { Supply } from '../../../../../agent/engine/content/fetch/supply.ts'
+import { Swarm } from '../../../../../agent/engine/content/fetch/swarm.ts'
 import type { PartialBlob } from '../../../../../agent/engine/content/store/partial-blob.ts'
 import { nameHash, shareWeight } from '../../../../../protocols/pieces/share.ts'
 import { PIECE_BYTES } from '../../../../../protocols/pieces/tree.ts'
 
 const COUNT = 64
 
-function supply(self = 'me', count = COUNT) {
+function swarm(self = 'me', count = COUNT) {
   const clock = { now: 1_000_000 }
   const here = new Set<number>()
   const partial = {
@@ -16,9 +16,9 @@ function supply(self = 'me', count = COUNT) {
     isFull: false,
     list: { sizeBytes: count * PIECE_BYTES, root: new Uint8Array(32), hashes: new Uint8Array(count * 32) },
   } as unknown as PartialBlob
-  const made = new Supply(partial, self, () => clock.now)
+  const made = new Swarm(partial, self, () => clock.now)
   /** Asks the source for all that it may be asked for, which comes at `bytesPerMs`. */
-  const drain = (peerId: string, pace: ReturnType<Supply['join']>, bytesPerMs: number) => {
+  const drain = (peerId: string, pace: ReturnType<Swarm['join']>, bytesPerMs: number) => {
     const pieces: number[] = []
     for (let run = made.pick(peerId); run; run = made.pick(peerId)) {
       pace.asked(run.count)
@@ -40,12 +40,12 @@ const none = () => new Uint8Array(COUNT / 8)
 
 describe('a source that has it all', () => {
   test('is asked for everything where nobody else fetches the blob', () => {
-    const { made, drain } = supply()
+    const { made, drain } = swarm()
     expect(drain('whole', made.join('whole', 'all'), 100_000)).toEqual([...Array(COUNT).keys()])
   })
 
   test('is not asked for the share of a leecher that has just come, and is when it brings nothing', () => {
-    const { made, clock, drain } = supply()
+    const { made, clock, drain } = swarm()
     const whole = made.join('whole', 'all')
     made.join('leecher', none())
     const own = drain('whole', whole, 100_000)
@@ -62,7 +62,7 @@ describe('a source that has it all', () => {
     ['delivers as much', 300, 100_000, false],
   ])('and a leecher that %s', (_how, offered, bytesPerMs, isSlow) => {
     const count = 1_024
-    const { made, clock, here, drain } = supply('me', count)
+    const { made, clock, here, drain } = swarm('me', count)
     const whole = made.join('whole', 'all')
     const bitmap = new Uint8Array(count / 8)
     const leecher = made.join('leecher', bitmap.slice())
@@ -76,7 +76,7 @@ describe('a source that has it all', () => {
   })
 
   test('does not wait longer for leechers that claim everything and keep joining', () => {
-    const { made, clock } = supply()
+    const { made, clock } = swarm()
     made.join('whole', 'all')
     for (let joins = 0; joins < 3; joins++) {
       made.leave('false')
@@ -88,7 +88,7 @@ describe('a source that has it all', () => {
   })
 
   test('is asked for a piece that two stalling peers were asked for', () => {
-    const { made, clock } = supply('me', 1)
+    const { made, clock } = swarm('me', 1)
     for (const peerId of ['one', 'other', 'whole']) {
       made.join(peerId, 'all')
       expect(made.pick(peerId)).toEqual({ from: 0, count: 1 })
@@ -100,7 +100,7 @@ describe('a source that has it all', () => {
     const peers = ['me', 'a', 'b', 'c']
     const weights = peers.map((peer) => shareWeight(nameHash(peer), 0))
     const self = peers.find((_, at) => weights[at] !== Math.max(...weights)) ?? ''
-    const { made, clock } = supply(self, 4)
+    const { made, clock } = swarm(self, 4)
     made.join('whole', 'all')
     for (const peer of peers) if (peer !== self) made.join(peer, new Uint8Array(1))
     expect(made.pick('whole')).toBeUndefined()
@@ -111,7 +111,7 @@ describe('a source that has it all', () => {
 
 describe('a peer that is said to fetch the blob', () => {
   test('has its share left to it, until nothing is to be had of it', () => {
-    const { made, drain } = supply()
+    const { made, drain } = swarm()
     made.expect('named')
     const whole = made.join('whole', 'all')
     const own = drain('whole', whole, 100_000)
@@ -123,7 +123,7 @@ describe('a peer that is said to fetch the blob', () => {
 
 describe('the slowest source', () => {
   test('is named when it gives far less than is usual, once it had the time to show what it can', () => {
-    const { made, clock } = supply()
+    const { made, clock } = swarm()
     const rates = { quick: 100_000, usual: 50_000, slow: 1_000 }
     for (const [peerId, rate] of Object.entries(rates)) {
       const pace = made.join(peerId, 'all')

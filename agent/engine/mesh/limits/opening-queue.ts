@@ -13,7 +13,7 @@ const WAITING_MAX = 2_048
 
 type Peer = { opening: number; waiting: Set<() => void> }
 
-export class Openings {
+export class OpeningQueue {
   readonly #peers = new Map<string, Peer>()
 
   /** Runs `open` when it is its turn. @throws {AgentError} `limit`; the signal's reason; whatever `open` throws */

@@ -7,8 +7,8 @@ import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../../../agent/engine/credentials/keys/node-key.ts'
 import type { Host } from '../../../../../agent/engine/mesh/host.ts'
 import { KAD_PROTOCOL } from '../../../../../agent/engine/mesh/limits/stream-input.ts'
+import { AddressClaims, BOOK } from '../../../../../agent/engine/mesh/peering/address-claims.ts'
 import { DIALS, DialLimit } from '../../../../../agent/engine/mesh/peering/dial-limit.ts'
-import { BOOK, Hearsay } from '../../../../../agent/engine/mesh/peering/hearsay.ts'
 import { Lan } from '../../../../../agent/engine/mesh/peering/lan.ts'
 import { encodeFrame, Frames } from '../../../../../protocols/frame.ts'
 import { soon } from '../../../../support/waiting.ts'
@@ -83,10 +83,12 @@ describe('while made-up peers hold silent ports', () => {
     const [host, peer, pit] = await Promise.all([startHost(), startHost(), silentPort()])
     const own = addressesOf(peer)
     host.recall(peer.peerId, own)
-    const hearsay = new Hearsay()
-    hearsay.note(BOOK, peer.peerId, own)
-    hearsay.note('liar', peer.peerId, [pit.address, ...own])
-    expect(hearsay.claims(peer.peerId, own).find(({ source }) => source === BOOK)?.addresses).toHaveLength(own.length)
+    const addressClaims = new AddressClaims()
+    addressClaims.note(BOOK, peer.peerId, own)
+    addressClaims.note('liar', peer.peerId, [pit.address, ...own])
+    expect(addressClaims.claims(peer.peerId, own).find(({ source }) => source === BOOK)?.addresses).toHaveLength(
+      own.length,
+    )
     await host.ping(peer.peerId, soon())
   })
 
@@ -119,24 +121,24 @@ describe('DialLimit', () => {
 })
 
 test("each source answers for its own claims, and a flood evicts nobody else's", () => {
-  const hearsay = new Hearsay()
+  const addressClaims = new AddressClaims()
   const [peerId = ''] = newIds(1)
   const at = (port: number) => multiaddr(`/ip4/192.0.2.1/tcp/${port}/p2p/${peerId}`)
   const claims = () =>
-    Object.fromEntries(hearsay.claims(peerId, [at(1), at(3)]).map((one) => [one.source, String(one.addresses)]))
-  hearsay.note('honest', peerId, [at(1)])
-  hearsay.note('liar', peerId, [at(2)])
+    Object.fromEntries(addressClaims.claims(peerId, [at(1), at(3)]).map((one) => [one.source, String(one.addresses)]))
+  addressClaims.note('honest', peerId, [at(1)])
+  addressClaims.note('liar', peerId, [at(2)])
   expect(claims()).toEqual({ honest: String(at(1)), liar: String(at(2)), unknown: String(at(3)) })
   const elsewhere = [at(4)]
-  for (let nth = 0; nth < 3_000; nth++) hearsay.note('liar', `made-up-${nth}`, elsewhere)
+  for (let nth = 0; nth < 3_000; nth++) addressClaims.note('liar', `made-up-${nth}`, elsewhere)
   expect(claims()).toEqual({ honest: String(at(1)), unknown: String(at(3)) })
 })
 
 describe('claims on the LAN', () => {
   const [peerId = ''] = newIds(1)
   const at = (port: number) => [multiaddr(`/ip4/192.0.2.1/tcp/${port}/p2p/${peerId}`)]
-  const claimsIn = (hearsay: Hearsay) =>
-    hearsay.claims(peerId, []).map((one) => `${one.source} ${one.addresses.join()}`)
+  const claimsIn = (addressClaims: AddressClaims) =>
+    addressClaims.claims(peerId, []).map((one) => `${one.source} ${one.addresses.join()}`)
 
   test('a peer is reached although another sender announces false addresses for it', async () => {
     using start = vi.spyOn(Lan, 'start')
@@ -162,22 +164,22 @@ describe('claims on the LAN', () => {
   })
 
   test('one sender evicts no other, and many senders hide no other source', () => {
-    const [hearsay, dead] = [new Hearsay(), at(9)]
-    hearsay.noteLan('honest', peerId, at(1))
-    hearsay.note('member', peerId, at(2))
-    for (let nth = 0; nth < 2_100; nth++) hearsay.noteLan('liar', `made-up-${nth}`, dead)
-    expect(claimsIn(hearsay)).toEqual([`lan ${at(1).join()}`, `member ${at(2).join()}`])
-    for (let nth = 0; nth < 2_100; nth++) hearsay.noteLan(`liar-${nth}`, peerId, dead)
-    expect(claimsIn(hearsay).slice(8)).toEqual([`member ${at(2).join()}`])
+    const [addressClaims, dead] = [new AddressClaims(), at(9)]
+    addressClaims.noteLan('honest', peerId, at(1))
+    addressClaims.note('member', peerId, at(2))
+    for (let nth = 0; nth < 2_100; nth++) addressClaims.noteLan('liar', `made-up-${nth}`, dead)
+    expect(claimsIn(addressClaims)).toEqual([`lan ${at(1).join()}`, `member ${at(2).join()}`])
+    for (let nth = 0; nth < 2_100; nth++) addressClaims.noteLan(`liar-${nth}`, peerId, dead)
+    expect(claimsIn(addressClaims).slice(8)).toEqual([`member ${at(2).join()}`])
   })
 
   test('the former addresses of a peer do not pile up', () => {
-    const hearsay = new Hearsay()
+    const addressClaims = new AddressClaims()
     using now = vi.spyOn(Date, 'now')
     for (const hour of [1, 2]) {
       now.mockReturnValue(hour * 3_600_000)
-      hearsay.noteLan(`10.0.0.${hour}`, peerId, at(hour))
+      addressClaims.noteLan(`10.0.0.${hour}`, peerId, at(hour))
     }
-    expect(claimsIn(hearsay)).toEqual([`lan ${at(2).join()}`])
+    expect(claimsIn(addressClaims)).toEqual([`lan ${at(2).join()}`])
   })
 })

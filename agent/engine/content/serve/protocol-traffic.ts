@@ -14,7 +14,7 @@ const RELAYED_SHARE = 1 / 4
 /** At the lowest rate, this saves up for the largest record. */
 const RELAYED_BURST_MS = 5_000
 
-export class SideTraffic implements OutputLimit, Disposable {
+export class ProtocolTraffic implements OutputLimit, Disposable {
   readonly #uploads: Uploads
   readonly #isMember: (peerId: string) => boolean
   #rateBytes: number | undefined

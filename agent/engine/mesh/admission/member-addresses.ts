@@ -1,19 +1,20 @@
 /**
- * The address ranges, or single addresses, that members have used. A range stays familiar for as long as one of those members has not been revoked.
+ * The address ranges, or single addresses, that members have used. Connections from there go first, before they have
+ * authenticated. A range stays listed until all of its members have been revoked.
  *
- * Known gap: a stranger that forwards the encrypted bytes between two members makes its own range familiar until the
- * next restart.
+ * Known gap: a stranger that forwards the encrypted bytes between two members gets its own range listed until
+ * the next restart.
  */
 import { setLatest } from '../../../../protocols/latest.ts'
 import type { Gate } from './gate.ts'
 
 const RANGES_MAX = 1_024
-/** Per range, the latest. One is enough to keep it familiar. */
+/** Per range, the latest. One is enough to keep the range listed. */
 const MEMBERS_MAX = 16
 /** The latest. A member, or anyone who forwards its connections, could otherwise favour any number of ranges, and displace those of the others. */
 const RANGES_PER_MEMBER_MAX = 8
 
-export class Familiar {
+export class MemberAddresses {
   readonly #gate: Pick<Gate, 'revocationTest'>
   /** By range and then by peer id, the latest last: whether that member has been revoked. */
   readonly #ranges = new Map<string, Map<string, () => boolean>>()

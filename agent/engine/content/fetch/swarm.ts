@@ -23,7 +23,7 @@ const SLOW = 4
 
 type Supplier = { pace: Pace; isLeecher: boolean; sinceMs: number; lastMs: number }
 
-export class Supply {
+export class Swarm {
   readonly list: PieceList
   readonly partial: PartialBlob
   readonly #now: () => number
@@ -164,7 +164,7 @@ export class Supply {
   }
 
   /**
-   * Whether a seeder should also supply the leechers' pieces: its rate is still unknown, or they deliver less than half of it per leecher.
+   * Whether a seeder should also send the leechers' pieces: its rate is still unknown, or they deliver less than half of it per leecher.
    * Its full rate would be the wrong measure, because all leechers would turn to it at once and each would need a copy.
    */
   #areLeechersSlow(whole: Supplier): boolean {

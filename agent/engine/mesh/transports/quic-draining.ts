@@ -1,22 +1,22 @@
 /**
- * Counts the connections of strangers that the native code may still hold. Each takes 220 KB, and stays after its end for three probe timeouts (RFC 9000,
+ * Counts strangers' connections that are open or draining in the native code. Each takes 220 KB, and stays after its end for three probe timeouts (RFC 9000,
  * 10.2), even if its handshake failed. The peer chooses how long those are, and the native code does not tell when it lets go.
  */
 
 /** Three times the longest acknowledgement delay (16 s) plus three round trips, each as long as a handshake and a hello may take. */
-export const LEFTOVER_MS = 120_000
+export const DRAINING_MS = 120_000
 /** Three probe timeouts, in round trips. Each is one plus four times their variance, which a late acknowledgement can raise to almost three. */
-const LEFTOVER_ROUND_TRIPS = 40
+const DRAINING_ROUND_TRIPS = 40
 /** The longest that a timer can run. */
 const TIMER_MS_MAX = 2 ** 31 - 1
 /** With this much left in closed connections, strangers must use TCP. */
 const UNREAD_BYTES_MAX = 128 * 1024 * 1024
-/** Less than this is covered by the number of leftovers. */
+/** Less than this is covered by the number of draining connections. */
 const UNREAD_BYTES_FREE = 32 * 1024
 /** A connection this slow may outlast the count of its handshake, so it counts with all the output that it can hold. */
 const LINGERING = { rttMs: 1_500, bytes: 10 * 1024 * 1024 }
 
-export class Leftovers {
+export class DrainingConnections {
   /** Oldest first. */
   readonly #batches: { count: number }[] = []
   readonly #onChange: (count: number) => void
@@ -40,7 +40,7 @@ export class Leftovers {
         this.#batches.splice(this.#batches.indexOf(batch), 1)
         this.#change(batch, -batch.count)
       },
-      Math.min(LEFTOVER_MS + LEFTOVER_ROUND_TRIPS * rttMs, TIMER_MS_MAX),
+      Math.min(DRAINING_MS + DRAINING_ROUND_TRIPS * rttMs, TIMER_MS_MAX),
     ).unref()
   }
 
@@ -58,7 +58,7 @@ export class Leftovers {
 }
 
 /** Counts the bytes that strangers' closed connections may still hold. */
-export class UnreadLeftovers extends Leftovers {
+export class DrainingInput extends DrainingConnections {
   /** From 1, strangers must use TCP. */
   get fullness(): number {
     return this.count / UNREAD_BYTES_MAX
