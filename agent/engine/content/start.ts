@@ -1,4 +1,6 @@
-/** The content engine, assembled: the blob store, fetching from peers, and serving them. It serves nobody until open(). */
+/**
+ * The content engine, assembled: the blob store, fetching from peers, and serving them. It serves nobody until open().
+ */
 
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { fromHex } from '../../../protocols/hex.ts'
@@ -61,8 +63,8 @@ type BlobKind = {
   /** Held while the blob is fetched as a file or a NAR. */
   guardFile?: (digest: Digest, network: string) => Disposable
   /**
-   * The verbs that each entitle a peer to the blob, in place of `content:fetch`. With none, nobody may fetch it. Undefined if it is not of this kind.
-   * Without `use`, the peer only asks whether the blob is here.
+   * The verbs that each entitle a peer to the blob, in place of `content:fetch`. With none, nobody may fetch it.
+   * Undefined if it is not of this kind. Without `use`, the peer only asks whether the blob is here.
    */
   verbs?(digest: Digest, network: string, use?: BlobUse): string[] | undefined
   /** The blob's name, for people. */
@@ -141,7 +143,9 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   return {
     blobs,
     holdings,
-    /** Whether the blob is served in the network under `content:fetch`, rather than as part of an image or not at all. */
+    /**
+     * Whether the blob is served in the network under `content:fetch`, rather than as part of an image or not at all.
+     */
     isFileIn: (digest: Digest, network: string) =>
       new Set(holdings.networksOf(digest)).has(network) &&
       (verbsOf(digest, network, { repository: '' })?.includes('content:fetch') ?? true),

@@ -1,6 +1,6 @@
 /**
- * Presents the host's connections as one link per peer. A peer has two only while a direct connection replaces a relayed one: new streams use the direct
- * one, and the relayed one closes once it is idle.
+ * Presents the host's connections as one link per peer. A peer has two only while a direct connection replaces a
+ * relayed one: new streams use the direct one, and the relayed one closes once it is idle.
  */
 import { once } from 'node:events'
 import type { Connection, Libp2p, PeerId } from '@libp2p/interface'
@@ -16,8 +16,8 @@ import { socketOf } from './patches/tcp.ts'
 import { isRelayed, relayIn } from './relay/relay-transport.ts'
 
 /**
- * Peers allowed in each direction, as a multiple of max_peers; the connection manager trims the surplus later. A bootstrap node needs the headroom, because every
- * new node connects to it first and leaves once it knows others.
+ * Peers allowed in each direction, as a multiple of max_peers; the connection manager trims the surplus later. A
+ * bootstrap node needs the headroom, because every new node connects to it first and leaves once it knows others.
  */
 const EACH_WAY_FACTOR = 4
 /** Unsent when a stranger's connection closes: enough for this node's last records. */
@@ -48,7 +48,10 @@ export type Link = {
   readonly relay: string | undefined
   /** The remote address range, or the relay. */
   readonly group: string
-  /** Whether any stream other than background streams is open. One that a stranger has opened counts only while it delivers content. */
+  /**
+   * Whether any stream other than background streams is open. One that a stranger has opened counts only while it
+   * delivers content.
+   */
   readonly busy: boolean
 }
 

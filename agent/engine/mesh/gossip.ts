@@ -1,10 +1,10 @@
 /**
- * Gossip: a published message reaches every node in the topic, and each hop validates it before forwarding it. This is Gossipsub 1.2
- * (https://github.com/libp2p/specs/tree/master/pubsub/gossipsub) with strict signing. A message's id is its content hash, so a record that arrives by
- * two paths is forwarded once.
+ * Gossip: a published message reaches every node in the topic, and each hop validates it before forwarding it. This is
+ * Gossipsub 1.2 (https://github.com/libp2p/specs/tree/master/pubsub/gossipsub) with strict signing. A message's id is
+ * its content hash, so a record that arrives by two paths is forwarded once.
  *
- * Reject only provably invalid messages, which an honest node would not have forwarded: three rejects graylist the sender. Ignore messages that are
- * merely unwanted, which costs the sender nothing.
+ * Reject only provably invalid messages, which an honest node would not have forwarded: three rejects graylist the
+ * sender. Ignore messages that are merely unwanted, which costs the sender nothing.
  *
  * The library is @libp2p/gossipsub. @chainsafe/libp2p-gossipsub is for libp2p 2, and delivers nothing on libp2p 3.
  */
@@ -37,9 +37,9 @@ const TOPIC_BYTES_PER_PEER_MAX = 64 * 1024
 const SCORE_KEPT_MS = 10 * 60_000
 
 /**
- * Only invalid messages count. Low-traffic topics must not count deliveries (P3): a quiet peer is not a bad one. Squared and times
- * 10: three rejects are -90, below the graylist threshold of -80; forgotten by half in 69 s. No score is ever positive, so gossipsub dials none of the peers
- * that others recommend when they prune us.
+ * Only invalid messages count. Low-traffic topics must not count deliveries (P3): a quiet peer is not a bad one.
+ * Squared and times 10: three rejects are -90, below the graylist threshold of -80; forgotten by half in 69 s. No score
+ * is ever positive, so gossipsub dials none of the peers that others recommend when they prune us.
  */
 const TOPIC_SCORE: TopicScoreParams = {
   topicWeight: 1,
@@ -74,13 +74,15 @@ const GOSSIP_OPTIONS: Partial<GossipsubOpts> = {
   msgIdFn: ({ data }) => createHash('sha256').update(data).digest(),
   // The default encodes in JavaScript, which takes a tenth of a second for the largest list of ids.
   msgIdToStrFn: (id) => Buffer.from(id.buffer, id.byteOffset, id.byteLength).toString('base64'),
-  // The same id before anything is checked: a message comes from several peers, and its signature need be verified only once.
+  // The same id before anything is checked: a message comes from several peers, and its signature need be verified only
+  // once.
   fastMsgIdFn: ({ data }) =>
     createHash('sha256')
       .update(data ?? NOTHING)
       .digest('base64'),
   scoreParams: {
-    // Peers behind one NAT, and all of a lab, share an address. With the default, a hub ignores everybody from the eleventh on.
+    // Peers behind one NAT, and all of a lab, share an address. With the default, a hub ignores everybody from the
+    // eleventh on.
     IPColocationFactorWeight: 0,
     // A message asked for and not sent within 3 s costs a point; a busy machine must not lose its peers by that.
     behaviourPenaltyThreshold: 6,
@@ -141,7 +143,10 @@ export class Topic implements Disposable {
     this.#turn = turn
   }
 
-  /** Joins the topic until disposed. Messages are neither consumed nor forwarded before subscribe(). `turn` resolves when a peer's message may be validated. */
+  /**
+   * Joins the topic until disposed. Messages are neither consumed nor forwarded before subscribe(). `turn` resolves
+   * when a peer's message may be validated.
+   */
   static join(pubsub: PubSub, name: string, log: Log, turn = ownTurns()): Topic {
     if (pubsub.getTopics().includes(name)) throw new Error(`topic ${name} was joined already`)
     const topic = new Topic(pubsub, name, log, turn)
@@ -153,9 +158,9 @@ export class Topic implements Disposable {
   }
 
   /**
-   * Sends `bytes` to the topic, and resolves with the number of peers that it went to at once (they pass it on).
-   * What was published within the last two minutes is not sent again. This node's own messages go to every subscriber. One that `isRelayed`
-   * goes only to the mesh, as if it had arrived by gossip: anyone can subscribe hundreds of keys.
+   * Sends `bytes` to the topic, and resolves with the number of peers that it went to at once (they pass it on). What
+   * was published within the last two minutes is not sent again. This node's own messages go to every subscriber. One
+   * that `isRelayed` goes only to the mesh, as if it had arrived by gossip: anyone can subscribe hundreds of keys.
    */
   async publish(bytes: Uint8Array, { isRelayed = false } = {}): Promise<number> {
     if (bytes.byteLength > MESSAGE_BYTES_MAX) {
@@ -166,7 +171,10 @@ export class Topic implements Disposable {
     return recipients.length
   }
 
-  /** Receives each message once, except our own. What `maySend` refuses can still arrive from another peer, unlike what `validate` ignores. */
+  /**
+   * Receives each message once, except our own. What `maySend` refuses can still arrive from another peer, unlike what
+   * `validate` ignores.
+   */
   subscribe(validate: Validate, maySend = this.#maySend): void {
     this.#maySend = maySend
     this.#validate = validate

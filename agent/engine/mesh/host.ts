@@ -1,9 +1,9 @@
 /**
- * This node's libp2p host: TCP with Noise and Yamux, and QUIC. stack.ts configures its modules, and the connection manager decides which peers stay
- * connected.
+ * This node's libp2p host: TCP with Noise and Yamux, and QUIC. stack.ts configures its modules, and the connection
+ * manager decides which peers stay connected.
  *
- * Peers are identified by peer id strings, and streams are the only libp2p objects exposed to other folders. A peer reported by `onPeer` has
- * authenticated (Noise or TLS), passed the gate and completed identify.
+ * Peers are identified by peer id strings, and streams are the only libp2p objects exposed to other folders. A peer
+ * reported by `onPeer` has authenticated (Noise or TLS), passed the gate and completed identify.
  */
 import { randomBytes } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -58,7 +58,10 @@ const STREAM_TRIES_MAX = 3
 const RELAY_AFTER_MS = 300
 /** libp2p closes what is open within half a second; the process must not hang on a peer that does not answer. */
 const STOP_MS_MAX = 3_000
-/** https://github.com/libp2p/specs/blob/master/ping/ping.md. libp2p's service answers pings, but sends them over direct connections only. */
+/**
+ * https://github.com/libp2p/specs/blob/master/ping/ping.md. libp2p's service answers pings, but sends them over direct
+ * connections only.
+ */
 const PING_PROTOCOL = '/ipfs/ping/1.0.0'
 const PING_BYTES = 32
 
@@ -160,7 +163,8 @@ export class Host implements Streams, AsyncDisposable {
   /**
    * Resolves when the node listens.
    *
-   * @throws {AgentError} `taken` when another process has a port, `usage` for an address that cannot be listened on, `not-allowed`
+   * @throws {AgentError} `taken` when another process has a port, `usage` for an address that cannot be listened on,
+   * `not-allowed`
    *   for a port that needs privileges.
    */
   static async start(options: HostOptions): Promise<Host> {
@@ -261,7 +265,10 @@ export class Host implements Streams, AsyncDisposable {
     return connection !== undefined && this.#liveness.mayBeCongested(connection)
   }
 
-  /** Whose share a connected peer uses: its own if it is a member, and otherwise that of its address range (/24, /48) or relay. */
+  /**
+   * Whose share a connected peer uses: its own if it is a member, and otherwise that of its address range (/24, /48) or
+   * relay.
+   */
   groupOf(peerId: string): string | undefined {
     const connection = this.#open(peerIdFromString(peerId))
     return connection && siteOf(standingOf(connection, this).group)
@@ -272,7 +279,10 @@ export class Host implements Streams, AsyncDisposable {
     return siteOf(standingOf(await this.#connect(peerIdFromString(peerId), signal), this).group)
   }
 
-  /** The address range (/24, /48) or relay of a connection that this node opened to the peer; undefined if there is none. */
+  /**
+   * The address range (/24, /48) or relay of a connection that this node opened to the peer; undefined if there is
+   * none.
+   */
   dialledRange(peerId: string): string | undefined {
     const dialled = this.#node
       .getConnections(peerIdFromString(peerId))
@@ -285,7 +295,10 @@ export class Host implements Streams, AsyncDisposable {
     return this.#connections.isDirect(peerIdFromString(peerId))
   }
 
-  /** Resolves when the peer's input may be processed: strangers take turns within a share of the event loop's time. `costMs` is charged for work that follows later. */
+  /**
+   * Resolves when the peer's input may be processed: strangers take turns within a share of the event loop's time.
+   * `costMs` is charged for work that follows later.
+   */
   turn(peerId: string, costMs = 0): Promise<void> {
     return this.#strangersTime.turn(this.#open(peerIdFromString(peerId)), costMs)
   }
@@ -295,12 +308,17 @@ export class Host implements Streams, AsyncDisposable {
     return this.#strangersTime.chargedTurn(this.#open(peerIdFromString(peerId)), signal)
   }
 
-  /** Like `turn`, for somebody in this address range who is no peer. Rejects when the signal fires, or if too much is waiting. */
+  /**
+   * Like `turn`, for somebody in this address range who is no peer. Rejects when the signal fires, or if too much is
+   * waiting.
+   */
   rangeTurn(range: string, signal: AbortSignal, isKnown: boolean): Promise<void> {
     return this.#strangersTime.rangeTurn(range, signal, isKnown)
   }
 
-  /** Starts a TLS handshake with an unknown peer in a turn of the strangers' time. Returns a function that cancels it. */
+  /**
+   * Starts a TLS handshake with an unknown peer in a turn of the strangers' time. Returns a function that cancels it.
+   */
   handshake(begin: () => void): () => void {
     return this.#strangersTime.handshake(begin)
   }
@@ -364,7 +382,10 @@ export class Host implements Streams, AsyncDisposable {
     await dialBeside(this.#node, relayedAddress(relay, peer), signal)
   }
 
-  /** The remote IP address of a direct connection. Undefined for a hole-punched one, since no other traffic can use that path. */
+  /**
+   * The remote IP address of a direct connection. Undefined for a hole-punched one, since no other traffic can use that
+   * path.
+   */
   hostOf(peerId: string): string | undefined {
     const connection = this.#open(peerIdFromString(peerId))
     if (connection === undefined || !connection.direct || this.quic?.isPunched(connection)) return undefined
@@ -389,7 +410,10 @@ export class Host implements Streams, AsyncDisposable {
     return () => void this.#onFound.delete(listener)
   }
 
-  /** Opens a stream. If needed, dials the peer's last known addresses and then those in the DHT. The caller closes or aborts the stream. */
+  /**
+   * Opens a stream. If needed, dials the peer's last known addresses and then those in the DHT. The caller closes or
+   * aborts the stream.
+   */
   async openStream(peerId: string, protocol: string, signal: AbortSignal): Promise<Stream> {
     const peer = peerIdFromString(peerId)
     for (let tries = 1; ; tries++) {
@@ -443,7 +467,10 @@ export class Host implements Streams, AsyncDisposable {
     return { peerId, address, rttMs }
   }
 
-  /** Dials one peer by addresses from the user or a token, and resolves with its peer id, also when it was connected before. */
+  /**
+   * Dials one peer by addresses from the user or a token, and resolves with its peer id, also when it was connected
+   * before.
+   */
   dial(addresses: readonly Multiaddr[], signal: AbortSignal): Promise<string> {
     const entry = [...addresses]
     this.#usersDials.add(entry)
@@ -459,7 +486,10 @@ export class Host implements Streams, AsyncDisposable {
     return this.#dialler.dialUnqueued(addresses, signal)
   }
 
-  /** Dials a peer of which others gave these addresses. Falls back to a relay, if one may reach the peer, when dialling is slow or fails. */
+  /**
+   * Dials a peer of which others gave these addresses. Falls back to a relay, if one may reach the peer, when dialling
+   * is slow or fails.
+   */
   async reach(peerId: string, heard: readonly Multiaddr[], signal: AbortSignal): Promise<void> {
     const dial = (limited: AbortSignal) => this.#dialler.dialHeard(peerIdFromString(peerId), heard, limited)
     await (this.isConnected(peerId) ? dial(signal) : this.#reach(peerId, dial, signal))
@@ -492,7 +522,9 @@ export class Host implements Streams, AsyncDisposable {
     await this.#node.hangUp(peerIdFromString(peerId), { signal: AbortSignal.timeout(STOP_MS_MAX) })
   }
 
-  /** Asks a few connected peers for more peers and reports new ones to `onFound`, without dialling. Open network only. */
+  /**
+   * Asks a few connected peers for more peers and reports new ones to `onFound`, without dialling. Open network only.
+   */
   async askPeers(signal: AbortSignal): Promise<void> {
     if (this.dht !== undefined) await askPeers(this.dht, this.#node, signal)
   }

@@ -5,11 +5,12 @@
  * - In use (a tunnel, a transfer): pinged after two seconds.
  * - Idle: pinged after seven seconds, and dead 4 s later.
  *
- * Add up to one tick to each. This uses yamux's 12-byte ping, whereas libp2p's connection monitor opens a stream each time (about 1 KB and ten times the
- * CPU). Only one side pings, since a ping is itself a sign of life. The reply gives the round-trip time that yamux needs to grow its windows, so its own
- * keep-alive is off.
+ * Add up to one tick to each. This uses yamux's 12-byte ping, whereas libp2p's connection monitor opens a stream each
+ * time (about 1 KB and ten times the CPU). Only one side pings, since a ping is itself a sign of life. The reply gives
+ * the round-trip time that yamux needs to grow its windows, so its own keep-alive is off.
  *
- * On a saturated link, the sender's ping waits behind its own data. So a node that has only been receiving sends a heartbeat every second or so.
+ * On a saturated link, the sender's ping waits behind its own data. So a node that has only been receiving sends a
+ * heartbeat every second or so.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection } from '@libp2p/interface'
@@ -33,17 +34,27 @@ const PING_MS_MAX = 10_000
 /** The slowest link on which data counts as still queued, 64 kbit/s, and the longest that a queue is taken to last. */
 const SLOW_BYTES_PER_MS = 8
 export const BACKLOG_MS_MAX = 120_000
-/** Background traffic, or the one Noise message that anybody on the path can fill with stray bytes, stays below this. */
+/**
+ * Background traffic, or the one Noise message that anybody on the path can fill with stray bytes, stays below this.
+ */
 const BACKLOG_MS_MIN = 10_000
 const TICK_MS = 500
 const HEARTBEAT_MS = 1_000
-/** A yamux window update of zero bytes for a stream that does not exist, which peers ignore. Yamux allows only one unanswered ping. */
+/**
+ * A yamux window update of zero bytes for a stream that does not exist, which peers ignore. Yamux allows only one
+ * unanswered ping.
+ */
 const HEARTBEAT = { type: 1, flag: 0, streamID: 2 ** 31 - 1, length: 0 }
 /** Size of an encrypted yamux ping or window update. These show that a peer is alive, but do not count as activity. */
 const CONTROL_BYTES_MAX = 30
-/** How often the round trip is measured on a link that is never silent. The first one, during the handshakes, is too long. */
+/**
+ * How often the round trip is measured on a link that is never silent. The first one, during the handshakes, is too
+ * long.
+ */
 const MEASURE_MS = 60_000
-/** After a wait that ran out: what arrived while our own event loop was stuck is read before anybody is declared dead. */
+/**
+ * After a wait that ran out: what arrived while our own event loop was stuck is read before anybody is declared dead.
+ */
 const CATCH_UP_MS = 100
 
 type Link = {
@@ -135,7 +146,10 @@ export class Liveness implements Disposable {
     return (this.#links.get(connection.id)?.drainedMs ?? 0) - performance.now() > BACKLOG_MS_MIN
   }
 
-  /** Whether the peer gives a sign of life on this connection within `waitMs`, and has left no ping unanswered for long. Never rejects, never closes anything. */
+  /**
+   * Whether the peer gives a sign of life on this connection within `waitMs`, and has left no ping unanswered for long.
+   * Never rejects, never closes anything.
+   */
   async isAlive(connection: Connection, waitMs: number): Promise<boolean> {
     const link = this.#links.get(connection.id)
     if (link === undefined || connection.status !== 'open') return false
@@ -183,7 +197,10 @@ export class Liveness implements Disposable {
     this.#forget(link.connection.id)
   }
 
-  /** Pings and waits for any data. The ping is never cancelled: yamux treats an unexpected reply as a protocol error and closes the connection. */
+  /**
+   * Pings and waits for any data. The ping is never cancelled: yamux treats an unexpected reply as a protocol error and
+   * closes the connection.
+   */
   async #hears(link: Link, waitMs: number): Promise<boolean> {
     const answered = new AbortController()
     const hear = () => answered.abort()

@@ -1,6 +1,7 @@
 /**
- * A separate gossipsub instance for one network, running over its scope. It sees only members and has no access to the host, so it cannot dial or look
- * up peers. It shares nothing with the gossip of other networks, including the open one.
+ * A separate gossipsub instance for one network, running over its scope. It sees only members and has no access to the
+ * host, so it cannot dial or look up peers. It shares nothing with the gossip of other networks, including the open
+ * one.
  *
  * It speaks a single protocol version, which every agent that supports networks has.
  */
@@ -128,7 +129,10 @@ class ScopeRegistrar implements Disposable {
     )
   }
 
-  /** Gossipsub only half-closes its streams, so peers would keep sending on them instead of opening new ones to its successor. */
+  /**
+   * Gossipsub only half-closes its streams, so peers would keep sending on them instead of opening new ones to its
+   * successor.
+   */
   [Symbol.dispose](): void {
     for (const unlisten of this.#unlisten) unlisten()
     for (const stream of this.#streams) stream.abort(new Error('gossip of this network ended'))

@@ -1,12 +1,12 @@
 /**
- * Streams between members of a network. Each network has a scope, which looks like the host but contains only members, so protocols on a scope (records,
- * gossip, statements) never meet other peers.
+ * Streams between members of a network. Each network has a scope, which looks like the host but contains only members,
+ * so protocols on a scope (records, gossip, statements) never meet other peers.
  *
- * All scopes share one libp2p protocol (protocols/membership/spec.md, "Streams of a network"). Every node registers it, even without a network, so
- * identify reveals nothing to strangers, and their streams are always reset.
+ * All scopes share one libp2p protocol (protocols/membership/spec.md, "Streams of a network"). Every node registers it,
+ * even without a network, so identify reveals nothing to strangers, and their streams are always reset.
  *
- * Both ends check membership with the gate when a stream opens. When a membership ends, its streams are reset: by the gate along with the connection, or
- * here if the connection may stay.
+ * Both ends check membership with the gate when a stream opens. When a membership ends, its streams are reset: by the
+ * gate along with the connection, or here if the connection may stay.
  */
 import type { Stream } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
@@ -31,7 +31,10 @@ import { Prelude } from './transports/prelude.ts'
 
 /** For a stranger's header. It takes a round trip, so a member's may wait behind transfers for BACKLOG_MS_MAX. */
 const HEADER_MS_MAX = 5_000
-/** Per connection, streams whose header has not come yet: three of each of sixteen networks, when two members meet, and some room. */
+/**
+ * Per connection, streams whose header has not come yet: three of each of sixteen networks, when two members meet, and
+ * some room.
+ */
 const HEADERS_MAX = 64
 
 export type ScopedHost = Pick<
@@ -147,7 +150,10 @@ class Scope implements Streams, AsyncDisposable {
     this.#options = options
   }
 
-  /** Reports each usable member: those already connected (asynchronously), those that connect, and peers that become members. Returns an unsubscribe function. */
+  /**
+   * Reports each usable member: those already connected (asynchronously), those that connect, and peers that become
+   * members. Returns an unsubscribe function.
+   */
   onPeer(listener: (peerId: string, direction: Direction) => void): () => void {
     this.#onPeer.add(listener)
     const present = [...this.#members]
@@ -170,14 +176,15 @@ class Scope implements Streams, AsyncDisposable {
   }
 
   /**
-   * Opens a stream to a member, dialling it if needed. Only its first reply shows whether it supports the protocol, and the stream must not be ended
-   * before then. The caller closes or aborts it.
+   * Opens a stream to a member, dialling it if needed. Only its first reply shows whether it supports the protocol, and
+   * the stream must not be ended before then. The caller closes or aborts it.
    *
    * @throws {AgentError} `not-allowed` if the peer is not a member; any error of Host.openStream
    */
   async openStream(peerId: string, protocol: string, signal: AbortSignal): Promise<Stream> {
     if (this.#options.host.isConnected(peerId)) this.#expectMember(peerId)
-    // Only tunnels are queued: they can be numerous, while the network's own streams are few and tunnels depend on them.
+    // Only tunnels are queued: they can be numerous, while the network's own streams are few and tunnels depend on
+    // them.
     if (protocol !== TUNNEL_PROTOCOL) return await this.#open(peerId, protocol, signal)
     return await this.#options.openingQueue.inTurn(peerId, signal, () => this.#open(peerId, protocol, signal))
   }
@@ -229,7 +236,10 @@ class Scope implements Streams, AsyncDisposable {
     return () => known.served.run(stream, standing, () => known.handler(stream, peerId))
   }
 
-  /** Rechecks a peer's membership and notifies listeners of a change. `direction` is undefined before identify, when it may have streams already. */
+  /**
+   * Rechecks a peer's membership and notifies listeners of a change. `direction` is undefined before identify, when it
+   * may have streams already.
+   */
   judge(peerId: string, direction: Direction | undefined): void {
     if (!this.#options.isMember(peerId)) {
       this.left(peerId)
@@ -252,7 +262,10 @@ class Scope implements Streams, AsyncDisposable {
     for (const listener of this.#onGone) listener(peerId)
   }
 
-  /** Renames the stream's protocol, so that libp2p's limit for NETWORK_PROTOCOL counts only streams that still await their header. */
+  /**
+   * Renames the stream's protocol, so that libp2p's limit for NETWORK_PROTOCOL counts only streams that still await
+   * their header.
+   */
   #add(stream: Stream, open: Open): void {
     stream.protocol = NETWORK_PROTOCOL + open.protocol
     if (stream.status !== 'open') return

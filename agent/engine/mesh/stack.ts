@@ -1,7 +1,7 @@
 /**
  * Configures the host's libp2p modules, with the reason beside each setting. The goals: work on private addresses, with
- * one node or thousands; cost almost nothing when idle; and enforce every limit against strangers. What libp2p's options
- * cannot do is in patches/.
+ * one node or thousands; cost almost nothing when idle; and enforce every limit against strangers. What libp2p's
+ * options cannot do is in patches/.
  *
  * Three libp2p behaviours are off. Redialling peers and dialling discovered ones are the connection manager's job, and
  * liveness.ts replaces pinging over streams.
@@ -46,7 +46,10 @@ import { withQueuedLookups } from './transports/queued-lookups.ts'
 import type { Quic } from './transports/quic.ts'
 import { withSparePort } from './transports/spare-port.ts'
 
-/** libp2p uses one global count and refuses the latest arrival. Instead, admission/newcomers.ts and connections.ts enforce the limits. */
+/**
+ * libp2p uses one global count and refuses the latest arrival. Instead, admission/newcomers.ts and connections.ts
+ * enforce the limits.
+ */
 const UNLIMITED = Number.POSITIVE_INFINITY
 /** Noise, the hello and yamux take three round trips. A peer that sends garbage or nothing is dropped after this. */
 const UPGRADE_MS_MAX = 5_000
@@ -216,8 +219,8 @@ export async function stopStack(node: Libp2p<Services>, waitMs: number): Promise
 }
 
 /**
- * Announces our current addresses. libp2p reads them only when a listener starts, and omits public ones until AutoNAT confirms them, but an address on
- * our own interface needs no confirmation.
+ * Announces our current addresses. libp2p reads them only when a listener starts, and omits public ones until AutoNAT
+ * confirms them, but an address on our own interface needs no confirmation.
  */
 export async function refreshAddresses(node: Libp2p<Services>): Promise<void> {
   for (const address of listenAddresses(node)) {

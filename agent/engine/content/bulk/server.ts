@@ -1,10 +1,10 @@
 /**
- * Accepts bulk connections (protocols/lane/spec.md), from start() until disposed. It issues keys on control streams, accepts TLS
- * connections that use them and hands those to the piece server. A bulk connection closes with its control stream. At their limits,
- * strangers make room for each other as they do with streams (mesh/limits/served-streams.ts).
+ * Accepts bulk connections (protocols/lane/spec.md), from start() until disposed. It issues keys on control streams,
+ * accepts TLS connections that use them and hands those to the piece server. A bulk connection closes with its control
+ * stream. At their limits, strangers make room for each other as they do with streams (mesh/limits/served-streams.ts).
  *
- * Clients with a missing, used or expired offer are dropped during the handshake, or before it if no offer is pending. This is
- * logged at debug, because anyone can connect.
+ * Clients with a missing, used or expired offer are dropped during the handshake, or before it if no offer is pending.
+ * This is logged at debug, because anyone can connect.
  */
 
 import { constants, randomBytes } from 'node:crypto'
@@ -42,11 +42,17 @@ import { HELLO_BYTES_MAX, MeteredSocket, onOverhead } from './metered-socket.ts'
 
 /** Offers plus connections per peer: two in use, and two opening while those close. */
 const CONNECTIONS_PER_PEER_MAX = 4
-/** Offers plus connections, for members and strangers separately. Each holds a few pieces in memory. Refused peers use streams. */
+/**
+ * Offers plus connections, for members and strangers separately. Each holds a few pieces in memory. Refused peers use
+ * streams.
+ */
 const CONNECTIONS_MAX = 64
 /** The share of strangers in one address range. */
 const CONNECTIONS_PER_RANGE_MAX = 16
-/** Pending handshakes, for those that are expected from members and the others separately; beyond this, one is evicted (mesh/limits/yielding.ts). */
+/**
+ * Pending handshakes, for those that are expected from members and the others separately; beyond this, one is evicted
+ * (mesh/limits/yielding.ts).
+ */
 const HANDSHAKES_MAX = 32
 const HANDSHAKE_MS_MAX = 5_000
 /** Unsent when a connection closes: enough for a last error. */
@@ -71,7 +77,9 @@ export type BulkServerInit = {
   hostOf?: (peerId: string) => string | undefined
   /** Resolves when more of the peer's input may be processed, so that its cost is charged as it is on streams. */
   turn?: (peerId: string, costMs?: number) => Promise<void>
-  /** Calls `begin` in a turn of the strangers' time, and charges for a handshake. Returns a function that cancels it. */
+  /**
+   * Calls `begin` in a turn of the strangers' time, and charges for a handshake. Returns a function that cancels it.
+   */
   handshake?: (begin: () => void) => () => void
   /** Hosts to listen on. */
   hosts: readonly string[]
@@ -81,7 +89,10 @@ export type BulkServerInit = {
   offerMs?: number
 }
 
-/** The stream on which a peer's bulk connections were offered. `sockets` has the time at which each was opened or last sent a piece. */
+/**
+ * The stream on which a peer's bulk connections were offered. `sockets` has the time at which each was opened or last
+ * sent a piece.
+ */
 type ControlStream = {
   peerId: string
   deadline: Deadline
@@ -96,7 +107,10 @@ type Offer = {
   untilMs: number
   /** Keeps the control stream in memory, so it must end with the offer. */
   expiry: NodeJS.Timeout
-  /** A member's address range, until a connection comes from there. That one is not metered, and does not wait behind strangers. */
+  /**
+   * A member's address range, until a connection comes from there. That one is not metered, and does not wait behind
+   * strangers.
+   */
   expected: string | undefined
   /** Looked up once, since every new connection reads these for all offers, and nobody is charged for that. */
   host: string | undefined

@@ -42,9 +42,15 @@ const SOURCES_MAX = 8
 const HEARD_MAX = 4
 /** How long a source gets to prove its speed while others wait for its slot. */
 const EXCHANGE_MS = 5_000
-/** How long to wait for a busy source, or for one that delivered data and then vanished: it may be restarting or reconnecting. */
+/**
+ * How long to wait for a busy source, or for one that delivered data and then vanished: it may be restarting or
+ * reconnecting.
+ */
 const COMEBACK_MS_MAX = 20_000
-/** Once no other source is left, one gets this many times as long to read the blob for its list: a small machine manages about 30 MB/s. */
+/**
+ * Once no other source is left, one gets this many times as long to read the blob for its list: a small machine manages
+ * about 30 MB/s.
+ */
 const SLOW_LISTING = 10
 
 /** From this size, a blob's piece list has a mebibyte or more. It can have 32. */
@@ -95,10 +101,15 @@ export class FetchJob {
   readonly #started = Promise.withResolvers<PartialBlob | undefined>()
   /** A local failure. */
   #fault: unknown
-  /** There was no room for the size that a source stated. This is the job's failure only if no other source succeeds. */
+  /**
+   * There was no room for the size that a source stated. This is the job's failure only if no other source succeeds.
+   */
   #noRoom: AgentError | undefined
   #isWhole = false
-  /** Requests for the whole blob that have not failed. Their success would prove nothing about the partial file, so readers do not get that. */
+  /**
+   * Requests for the whole blob that have not failed. Their success would prove nothing about the partial file, so
+   * readers do not get that.
+   */
   #askedWhole = 0
   #isDone = false
   #hasReader = false
@@ -200,7 +211,10 @@ export class FetchJob {
     this.#notifyChanged()
   }
 
-  /** Whether it is stopped for another fetch. Its readers then fail, which only a closed network's fetch is worth, or that of a user with rights. */
+  /**
+   * Whether it is stopped for another fetch. Its readers then fail, which only a closed network's fetch is worth, or
+   * that of a user with rights.
+   */
   yieldsTo({ network, isUnrequested }: FetchOptions, hasRights: boolean): boolean {
     if (hasRights && !isUnrequested && !this.#waiters.haveRights) return true
     if (network !== OPEN_NETWORK_ID) return this.network === OPEN_NETWORK_ID
@@ -362,7 +376,10 @@ export class FetchJob {
     return trusted.length < runs.length && !trusted.some(({ role }) => role === 'seeder') && this.#filling.isOverdue
   }
 
-  /** Whether a source that was asked as a last resort may still replace the current list. It may have delayed its answer. */
+  /**
+   * Whether a source that was asked as a last resort may still replace the current list. It may have delayed its
+   * answer.
+   */
   #isTurnOf({ source }: Run): boolean {
     const isInUse = this.#runs.values().some(({ role, isPatient }) => role !== undefined && !isPatient)
     return source.isLastResort && (!isInUse || this.#isHeldUp)

@@ -2,8 +2,9 @@
  * Chooses the piece list by which a blob is fetched. Sources advertise lists, one is used at a time, and the blob
  * digest confirms or refutes it. When the list changes, pieces common to both are kept.
  *
- * A trusted source's list replaces a stranger's at once, and once pieces have arrived no stranger's replaces it. Among strangers nobody knows who lies, so a list stays for as long as its pieces
- * arrive fast enough, and slow lists take turns that double in length.
+ * A trusted source's list replaces a stranger's at once, and once pieces have arrived no stranger's replaces it. Among
+ * strangers nobody knows who lies, so a list stays for as long as its pieces arrive fast enough, and slow lists take
+ * turns that double in length.
  */
 
 import { WireError } from '../../../../protocols/error.ts'
@@ -20,11 +21,20 @@ import { Swarm } from './swarm.ts'
 
 /** Give up on a disk that keeps losing fresh writes. */
 const HOLES_MAX = 3
-/** A mebibyte keeps a list in use for another second. So a liar pays for the delay, and cannot displace an honest source that is this fast. */
+/**
+ * A mebibyte keeps a list in use for another second. So a liar pays for the delay, and cannot displace an honest source
+ * that is this fast.
+ */
 const EARNED_MS_PER_BYTE = 1_000 / 2 ** 20
-/** Whole blobs' worth of pieces that may be discarded under one peer's lists. Turns that double cost an honest peer less than two. */
+/**
+ * Whole blobs' worth of pieces that may be discarded under one peer's lists. Turns that double cost an honest peer less
+ * than two.
+ */
 const WASTED_MAX = 3
-/** Changes of one leecher's list, which waste nothing if it sends no pieces. An honest one changes only when it was lied to. */
+/**
+ * Changes of one leecher's list, which waste nothing if it sends no pieces. An honest one changes only when it was lied
+ * to.
+ */
 const CHANGES_MAX = 16
 const FALSE_LIST = 'it advertised piece hashes that do not match the blob'
 
@@ -55,7 +65,10 @@ export class Filling {
   #swarm: Swarm | undefined
   /** Its sources may still be writing. */
   #refuted: Swarm | undefined
-  /** How many turns each peer has used up. Being replaced early does not count, since other keys can arrange that for free. */
+  /**
+   * How many turns each peer has used up. Being replaced early does not count, since other keys can arrange that for
+   * free.
+   */
   readonly #turns = new Map<string, number>()
   /** By peer: the pieces that were discarded under its lists, as a share of their stated size. */
   readonly #wasted = new Map<string, number>()
@@ -87,11 +100,12 @@ export class Filling {
   }
 
   /**
-   * Adopts the list if it has a better voucher than the current one, or if `isItsTurn`. Calls are serialised because each affects the
-   * next.
+   * Adopts the list if it has a better voucher than the current one, or if `isItsTurn`. Calls are serialised because
+   * each affects the next.
    *
    * @returns undefined if the source must wait for the current list to fail.
-   * @throws {WireError} if the list is known to be false, would discard a trusted source's pieces, or comes from a peer that has wasted too much or changed its list too often.
+   * @throws {WireError} if the list is known to be false, would discard a trusted source's pieces, or comes from a peer
+   * that has wasted too much or changed its list too often.
    * @throws {AgentError} `limit` if there is no room for a blob of its size.
    */
   settle(stated: Stated, peerId: string, isItsTurn: () => boolean): Promise<Swarm | undefined> {
@@ -104,7 +118,8 @@ export class Filling {
   }
 
   /**
-   * Completes the blob once all pieces are present. If the list was false, reports the peers that advertised it. No other list is adopted meanwhile.
+   * Completes the blob once all pieces are present. If the list was false, reports the peers that advertised it. No
+   * other list is adopted meanwhile.
    *
    * @throws {AgentError} `corrupt` if the disk loses written data.
    */

@@ -11,7 +11,10 @@ import type { PartialBlob } from '../store/partial-blob.ts'
 import { Pace } from './pace.ts'
 import { type Offer, PiecePicker, type Run } from './piece-picker.ts'
 
-/** Leechers are judged by what they delivered within this time. They get it once to begin: joining again is free, so it earns no more. */
+/**
+ * Leechers are judged by what they delivered within this time. They get it once to begin: joining again is free, so it
+ * earns no more.
+ */
 const LEECHERS_MS = 2_000
 /** Idle sources check for overdue pieces at least this often. */
 const LOOK_MS_MAX = 200
@@ -164,8 +167,9 @@ export class Swarm {
   }
 
   /**
-   * Whether a seeder should also send the leechers' pieces: its rate is still unknown, or they deliver less than half of it per leecher.
-   * Its full rate would be the wrong measure, because all leechers would turn to it at once and each would need a copy.
+   * Whether a seeder should also send the leechers' pieces: its rate is still unknown, or they deliver less than half
+   * of it per leecher. Its full rate would be the wrong measure, because all leechers would turn to it at once and each
+   * would need a copy.
    */
   #areLeechersSlow(whole: Supplier): boolean {
     const now = this.#now()

@@ -1,6 +1,7 @@
 /**
- * With `upload_rate`, limits what strangers get besides content: records, gossip, the DHT's responses and piece lists. It has its own scheduler,
- * because behind the pieces a member's long download would cut this node off from the open network.
+ * With `upload_rate`, limits what strangers get besides content: records, gossip, the DHT's responses and piece lists.
+ * It has its own scheduler, because behind the pieces a member's long download would cut this node off from the open
+ * network.
  */
 import { type OutputLimit, TURN_BYTES_MAX } from '../../mesh/limits/output-limit.ts'
 import { Uploads, type UploadsInit } from './uploads.ts'
@@ -9,7 +10,9 @@ import { Uploads, type UploadsInit } from './uploads.ts'
 const SHARE = 1 / 4
 /** Sends the largest response of a sync in half of the time that it may take. */
 const RATE_BYTES_MIN = 64 * 1024
-/** Of that rate, for passing on others' gossip. The rest is dropped, or this node's own records would queue behind it. */
+/**
+ * Of that rate, for passing on others' gossip. The rest is dropped, or this node's own records would queue behind it.
+ */
 const RELAYED_SHARE = 1 / 4
 /** At the lowest rate, this saves up for the largest record. */
 const RELAYED_BURST_MS = 5_000

@@ -1,9 +1,10 @@
 /**
  * Serves blobs to peers, from start() until disposed. Wire format and limits: protocols/pieces/spec.md.
  *
- * Every request is authorised separately. A peer gets only blobs that may be served in the network it names; all others are reported absent. Partial blobs are
- * served in the network they are fetched for. Pieces are verified before they are sent on a stream, so disk corruption costs this node the blob but not its
- * reputation (for bulk connections see protocols/lane/spec.md). A peer's fault resets its own stream and is logged at debug; it never reaches the caller of
+ * Every request is authorised separately. A peer gets only blobs that may be served in the network it names; all others
+ * are reported absent. Partial blobs are served in the network they are fetched for. Pieces are verified before they
+ * are sent on a stream, so disk corruption costs this node the blob but not its reputation (for bulk connections see
+ * protocols/lane/spec.md). A peer's fault resets its own stream and is logged at debug; it never reaches the caller of
  * start().
  */
 
@@ -40,7 +41,10 @@ export type PieceServerInit = {
   streams: Pick<Streams, 'handle' | 'unhandle'>
   holdings: BlobHolder
   lists: PieceLists
-  /** Whether the peer is authorised to fetch the blob in this network (hex id). Without `use`, whether it may know of it. */
+  /**
+   * Whether the peer is authorised to fetch the blob in this network (hex id). Without `use`, whether it may know of
+   * it.
+   */
   mayFetch(peerId: string, network: string, digest: Digest, use?: BlobUse): boolean
   /** The part of a blob fetched so far, which may be served in the same network. */
   arriving?: (digest: Digest, network: string) => PartSource | undefined

@@ -1,17 +1,22 @@
 /**
- * Enforces one connection per peer. Both sides may dial at once, or a restarted peer may dial while its old connection still looks open. libp2p would
- * keep both, and gossip breaks when one of them closes later. So the connection gater checks each new connection before it becomes visible (between
- * muxer and Connection). Both ends apply the same rules, which always leave exactly one:
+ * Enforces one connection per peer. Both sides may dial at once, or a restarted peer may dial while its old connection
+ * still looks open. libp2p would keep both, and gossip breaks when one of them closes later. So the connection gater
+ * checks each new connection before it becomes visible (between muxer and Connection). Both ends apply the same rules,
+ * which always leave exactly one:
  *
  * 1. If there is no open connection to the peer, the new one is admitted.
- * 2. If the smaller peer id dialled the new one and the larger the open one, the new one replaces it. Neither end ever refuses such a connection.
- * 3. If the same end dialled both, a new TCP connection replaces a recent QUIC one: that end raced both (dialler.ts) and prefers TCP.
- * 4. Otherwise the open one stays if it responds within PROOF_MS. If not, the peer restarted or lost the link, and it is replaced.
+ * 2. If the smaller peer id dialled the new one and the larger the open one, the new one replaces it. Neither end ever
+ * refuses such a connection.
+ * 3. If the same end dialled both, a new TCP connection replaces a recent QUIC one: that end raced both (dialler.ts)
+ * and prefers TCP.
+ * 4. Otherwise the open one stays if it responds within PROOF_MS. If not, the peer restarted or lost the link, and it
+ * is replaced.
  *
  * A replaced connection is aborted, and all listeners are notified, before the new one opens.
  *
- * These hooks run after the hello (gate.ts), so a peer that was not admitted can neither replace a connection nor trigger a liveness probe, nor
- * take a place in the queue of the peer that it claims to be. A waiting connection's input is left unread (patches/yamux.ts).
+ * These hooks run after the hello (gate.ts), so a peer that was not admitted can neither replace a connection nor
+ * trigger a liveness probe, nor take a place in the queue of the peer that it claims to be. A waiting connection's
+ * input is left unread (patches/yamux.ts).
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection, ConnectionGater, MultiaddrConnection, PeerId } from '@libp2p/interface'
@@ -98,7 +103,8 @@ export class Admission {
     if (host === undefined || raw.status !== 'open') return false
     for (const open of host.connections(peer)) {
       if (open.status !== 'open') continue
-      // A direct connection may join a relayed one until it has proven stable (connections.ts), but never the other way round.
+      // A direct connection may join a relayed one until it has proven stable (connections.ts), but never the other way
+      // round.
       if (isRelayed(open.remoteAddr) && !isRelayed(raw.remoteAddr)) continue
       const wins =
         isRelayed(open.remoteAddr) === isRelayed(raw.remoteAddr) &&

@@ -11,7 +11,10 @@ import type { Gate } from './gate.ts'
 const RANGES_MAX = 1_024
 /** Per range, the latest. One is enough to keep the range listed. */
 const MEMBERS_MAX = 16
-/** The latest. A member, or anyone who forwards its connections, could otherwise favour any number of ranges, and displace those of the others. */
+/**
+ * The latest. A member, or anyone who forwards its connections, could otherwise favour any number of ranges, and
+ * displace those of the others.
+ */
 const RANGES_PER_MEMBER_MAX = 8
 
 export class MemberAddresses {

@@ -1,9 +1,11 @@
 /**
- * Limits inbound connections until they have authenticated. Anyone who reaches the port can open them, so none may lock out another:
+ * Limits inbound connections until they have authenticated. Anyone who reaches the port can open them, so none may lock
+ * out another:
  *
  * - A silent connection costs only a socket. When there are too many, one is evicted (limits/yielding.ts).
- * - Handshakes cost CPU and are rate-limited, the more so the more they cost. Their measured time, with the hello, is charged to the strangers' time, in
- *   both directions; those that prove membership are not counted. A connection queues for one only when its first Noise message is complete.
+ * - Handshakes cost CPU and are rate-limited, the more so the more they cost. Their measured time, with the hello, is
+ *   charged to the strangers' time, in both directions; those that prove membership are not counted. A connection
+ *   queues for one only when its first Noise message is complete.
  * - Next in line is the site (addresses.ts) with the fewest under way, then a range that members have used, then other
  *   machines before local users, then the site and range that have asked least of late, then a member's own address,
  *   then the address with the fewest recent handshakes, then the newest connection. An honest peer asks once and speaks
@@ -31,7 +33,10 @@ import { isQuic } from '../transports/quic.ts'
 import type { Gate } from './gate.ts'
 import { MemberAddresses } from './member-addresses.ts'
 
-/** About 15 KB per socket. The kernel hands over up to 511 at once, so a lower limit could evict an honest peer before its data is read. */
+/**
+ * About 15 KB per socket. The kernel hands over up to 511 at once, so a lower limit could evict an honest peer before
+ * its data is read.
+ */
 const UNPROVEN_MAX = 1_024
 /** Of those, this many from members' ranges are never evicted. There is a limit, since a flood may come from one. */
 const SPARED_MAX = UNPROVEN_MAX / 4
@@ -44,15 +49,27 @@ const HANDSHAKES_SHARE = 1 / 4
 const RELEASE_MS_MAX = 250
 /** Charged on top of the measured time, for the socket, its timers and its garbage. */
 const UNMEASURED_MS = 2
-/** For one site, apart from its ranges that members have used: a burst, as when many nodes start, and then a rate that even a slow machine hardly notices. */
+/**
+ * For one site, apart from its ranges that members have used: a burst, as when many nodes start, and then a rate that
+ * even a slow machine hardly notices.
+ */
 const RANGE = { burst: 128, everyMs: 100 }
 /** A dialler sends about 100 bytes and then waits for the reply. */
 const WAITING_BYTES_MAX = 64 * 1024
-/** Requests for a handshake are remembered for one or two periods. A period ends early when it has seen this many keys: about 1 MB. */
+/**
+ * Requests for a handshake are remembered for one or two periods. A period ends early when it has seen this many keys:
+ * about 1 MB.
+ */
 const ASKED = { periodMs: 60_000, max: 16_384 }
-/** Once members' ranges hold this many handshakes that prove nothing, only those with at most `askedMax` recent requests still go first. */
+/**
+ * Once members' ranges hold this many handshakes that prove nothing, only those with at most `askedMax` recent requests
+ * still go first.
+ */
 const MEMBER_RANGES = { handshakesMax: HANDSHAKES_MAX / 2, askedMax: 4 }
-/** A member's own address goes before its neighbours until it has had this many recent handshakes, since a flood may come from behind the same NAT. */
+/**
+ * A member's own address goes before its neighbours until it has had this many recent handshakes, since a flood may
+ * come from behind the same NAT.
+ */
 const MEMBER_HOST_HANDSHAKES_MAX = 16
 /** `/multistream/1.0.0` as a frame. A dialler may wait for our answer before it sends more. */
 const HEADER_BYTES = 20
@@ -95,7 +112,10 @@ export class Newcomers {
   readonly #paidMs = new Map<string, number>()
   /** Requests for a handshake, by site and by range. */
   readonly #asked = new RecentCounts()
-  /** Handshakes that have not proven a membership, by address. Counting requests would push a peer further back with each retry. */
+  /**
+   * Handshakes that have not proven a membership, by address. Counting requests would push a peer further back with
+   * each retry.
+   */
   readonly #begun = new RecentCounts()
   #isReleasing = false
   #retry: NodeJS.Timeout | undefined
@@ -222,7 +242,10 @@ export class Newcomers {
     return await Promise.race([spoke.promise, turn])
   }
 
-  /** Call once Noise has been negotiated. Resolves when the handshake may start, or with false if the connection has closed. */
+  /**
+   * Call once Noise has been negotiated. Resolves when the handshake may start, or with false if the connection has
+   * closed.
+   */
   async handshake(raw: MessageStream): Promise<boolean> {
     const newcomer = this.#all.get(raw)
     if (newcomer === undefined) return false
@@ -334,7 +357,10 @@ export class Newcomers {
     if (!this.#isReleasing) this.#release()
   }
 
-  /** Frees slots at an even pace. Otherwise a flood's handshakes would come in bursts, each of which holds up the event loop. */
+  /**
+   * Frees slots at an even pace. Otherwise a flood's handshakes would come in bursts, each of which holds up the event
+   * loop.
+   */
   #release(): void {
     const [oldest] = this.#expired
     this.#isReleasing = oldest !== undefined

@@ -1,6 +1,6 @@
 /**
- * Limits what is buffered for all strangers together, and for all members, since a hundred connections that each keep to their own limits could hold
- * gigabytes.
+ * Limits what is buffered for all strangers together, and for all members, since a hundred connections that each keep
+ * to their own limits could hold gigabytes.
  *
  * - Strangers: the address range (/24, /48) that holds the most loses its fullest connection.
  * - Members: the member that holds the most loses its fullest stream, so its other transfers and its gossip go on. Open
@@ -19,7 +19,10 @@ import { muxerOf, transportOf } from '../patches/connection.ts'
 
 /** Twenty-four of the largest yamux windows. Garbage can triple this, and systemd throttles the agent at 1 GB. */
 export const STRANGERS_BYTES_MAX = 192 * 1024 * 1024
-/** Twice what a relay holds when all of its receivers are slow (relay/relays.ts). A transfer whose reader keeps up holds next to nothing. */
+/**
+ * Twice what a relay holds when all of its receivers are slow (relay/relays.ts). A transfer whose reader keeps up holds
+ * next to nothing.
+ */
 export const MEMBERS_BYTES_MAX = 256 * 1024 * 1024
 /** Buffers are measured when input arrives, so an idle agent pays nothing, and at most this often. */
 const MEASURE_MS_MIN = 100

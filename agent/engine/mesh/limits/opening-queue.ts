@@ -1,12 +1,15 @@
 /**
- * Limits how many tunnels are opened to a peer at once, and queues the rest in order. libp2p refuses streams above a per-protocol limit on both ends,
- * and all streams of a network share one protocol until their header is read. Without the queue, a third of a hundred simultaneous connections would
- * fail.
+ * Limits how many tunnels are opened to a peer at once, and queues the rest in order. libp2p refuses streams above a
+ * per-protocol limit on both ends, and all streams of a network share one protocol until their header is read. Without
+ * the queue, a third of a hundred simultaneous connections would fail.
  */
 import { onAbort } from '../../../base/abort.ts'
 import { AgentError } from '../../../base/error.ts'
 
-/** Half of what both ends allow (network-streams.ts, HEADERS_MAX): other streams need room, and the other end may be late in reading headers. */
+/**
+ * Half of what both ends allow (network-streams.ts, HEADERS_MAX): other streams need room, and the other end may be
+ * late in reading headers.
+ */
 const AT_ONCE_MAX = 32
 /** Per peer; a member may not have more tunnels open anyway. */
 const WAITING_MAX = 2_048

@@ -1,6 +1,7 @@
 /**
- * Checks the size and number of a protobuf message's fields before libp2p decodes it. The libraries convert peer ids, including those inside addresses,
- * to base58 in quadratic time: one address of 125 KB blocked the event loop for over half a minute.
+ * Checks the size and number of a protobuf message's fields before libp2p decodes it. The libraries convert peer ids,
+ * including those inside addresses, to base58 in quadratic time: one address of 125 KB blocked the event loop for over
+ * half a minute.
  */
 import { varint } from 'multiformats'
 
@@ -32,7 +33,10 @@ export const ADDRESS: Field = { bytesMax: ADDRESS_BYTES_MAX, countMax: ADDRESSES
 const PEER_RECORD: Shape = { 1: ID, 2: UINT64, 3: { shape: { 1: ADDRESS }, countMax: ADDRESSES_MAX } }
 export const SIGNED_PEER_RECORD: Field = { shape: { 1: PUBLIC_KEY, 2: BYTES, 3: { shape: PEER_RECORD }, 5: BYTES } }
 
-/** Returns a varint and the offset after it, or undefined if it is incomplete. @throws {RangeError} when it is too long */
+/**
+ * Returns a varint and the offset after it, or undefined if it is incomplete.
+ * @throws {RangeError} when it is too long
+ */
 export function readVarint(
   bytes: Uint8Array,
   at: number,
@@ -68,7 +72,8 @@ export function checkFields(bytes: Uint8Array, root: Shape, fieldsMax: number): 
       const count = field.countMax === undefined ? 0 : (counts[number] ?? 0) + 1
       if (count > 0) counts[number] = count
       if (++fields > fieldsMax || count > (field.countMax ?? 0)) throw new RangeError('a message has too many fields')
-      // The libraries ignore the wire type of the fields that they know, so a wrong one could hide fields from this check.
+      // The libraries ignore the wire type of the fields that they know, so a wrong one could hide fields from this
+      // check.
       if (type !== (field.varintBytesMax ? WIRE_VARINT : WIRE_BYTES))
         throw new RangeError('a message has a field of the wrong type')
       const value = next(end, field.varintBytesMax)

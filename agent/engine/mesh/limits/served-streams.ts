@@ -92,7 +92,10 @@ export class ServedStreams {
   }
 }
 
-/** Returns a function that marks the stream as active. On a stranger's stream, nothing else that is sent does so from now on. */
+/**
+ * Returns a function that marks the stream as active. On a stranger's stream, nothing else that is sent does so from
+ * now on.
+ */
 export function reportedActivity(stream: Stream): () => void {
   const served = servedOf.get(stream)
   if (served !== undefined) served.isReported = !served.isMember

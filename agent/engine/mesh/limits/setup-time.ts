@@ -1,12 +1,20 @@
-/** Limits and measures the event loop's time that a connection takes before it is open: for Noise, the hello and the choice of a muxer. */
+/**
+ * Limits and measures the event loop's time that a connection takes before it is open: for Noise, the hello and the
+ * choice of a muxer.
+ */
 import type { MessageStream } from '@libp2p/interface'
 import { WireError } from '../../../../protocols/error.ts'
 import { cpuMs } from '../../../base/slices.ts'
 import { interceptEvents, interceptReads } from '../patches/message-streams.ts'
 
-/** A setup takes about ten, and the longest message of the hello would add 66 in segments of 536 bytes. Slowness adds none. */
+/**
+ * A setup takes about ten, and the longest message of the hello would add 66 in segments of 536 bytes. Slowness adds
+ * none.
+ */
 const READS_MAX = 128
-/** Of those, before the handshake's turn, when nobody is charged yet. A dialler has sent three short messages by then. */
+/**
+ * Of those, before the handshake's turn, when nobody is charged yet. A dialler has sent three short messages by then.
+ */
 const EARLY_READS_MAX = 12
 /** Charged for each read on top of the measured time, for the system call and the buffer. */
 const READ_MS = 0.02

@@ -1,4 +1,7 @@
-/** Limits what a peer may send on the streams of libp2p's own protocols (DHT, identify, ping), in both requests and responses. */
+/**
+ * Limits what a peer may send on the streams of libp2p's own protocols (DHT, identify, ping), in both requests and
+ * responses.
+ */
 import type { Stream, StreamMiddleware } from '@libp2p/interface'
 import { hexOf } from '../../../../protocols/hex.ts'
 import { mergeTail } from '../../../base/chunks.ts'
@@ -45,7 +48,9 @@ const FIELDS_MAX = 8_192
 const PING_BYTES_MAX = 32_000
 /** Per stream. Agents send one; go-libp2p splits a large identify message in two. */
 const MESSAGES_MAX = 2
-/** Enough for any length allowed here. The library never finds the end of a prefix that is padded beyond eight bytes. */
+/**
+ * Enough for any length allowed here. The library never finds the end of a prefix that is padded beyond eight bytes.
+ */
 const PREFIX_BYTES_MAX = 3
 
 /** Of an Ed25519 key, in hexadecimal. */
@@ -87,8 +92,9 @@ const LIMITS = new Map<string, Limits>([
 export type KadPeer = { id: Uint8Array; multiaddrs: Uint8Array[] }
 
 /**
- * The peers in a DHT response that has passed its guard, with their addresses still encoded. Omits those that cannot be agents, and the addresses that would
- * never be read: each takes 100 bytes of the heap while the response waits for its turns.
+ * The peers in a DHT response that has passed its guard, with their addresses still encoded. Omits those that cannot be
+ * agents, and the addresses that would never be read: each takes 100 bytes of the heap while the response waits for its
+ * turns.
  */
 export function peersIn(response: Uint8Array): { closer: KadPeer[]; providers: KadPeer[] } {
   const peersAt = (number: number) =>
@@ -102,8 +108,9 @@ export function peersIn(response: Uint8Array): { closer: KadPeer[]; providers: K
 }
 
 /**
- * An identify message, with its length, cut down to what the agent uses: the library decodes and keeps the rest without a check. An observed address that is valid
- * only as bytes would make it throw from then on. The signed record repeats the addresses, and the connection already proves who sent those.
+ * An identify message, with its length, cut down to what the agent uses: the library decodes and keeps the rest without
+ * a check. An observed address that is valid only as bytes would make it throw from then on. The signed record repeats
+ * the addresses, and the connection already proves who sent those.
  */
 function usedPartOf(identify: Uint8Array): Uint8Array {
   const kept = [1, 5, 6].flatMap((number) => fieldsOf(valuesOf(identify, number), number))

@@ -1,6 +1,6 @@
 /**
- * Makes Uint8ArrayList, in which libp2p buffers all data, merge small chunks. A list keeps an object for every chunk, so
- * a peer that sends single bytes would use a hundred times the memory that the limits count.
+ * Makes Uint8ArrayList, in which libp2p buffers all data, merge small chunks. A list keeps an object for every chunk,
+ * so a peer that sends single bytes would use a hundred times the memory that the limits count.
  *
  * This patches the prototype for the whole process, because libp2p hides many of its lists in closures.
  */

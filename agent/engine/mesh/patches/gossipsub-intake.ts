@@ -3,9 +3,9 @@
  * of the event loop. It also stops reading a stream that violates the protocol but leaves that stream open, so the peer
  * can keep sending gigabytes.
  *
- * Here a peer's stream is paused while its last RPC is processed, and a stream that violates the protocol is reset. Each
- * RPC starts in the peer's own turn, and a long one yields and waits for another. An RPC waits as bytes, and each part is
- * decoded in its turn: decoded, it can take twelve times the memory that is counted.
+ * Here a peer's stream is paused while its last RPC is processed, and a stream that violates the protocol is reset.
+ * Each RPC starts in the peer's own turn, and a long one yields and waits for another. An RPC waits as bytes, and each
+ * part is decoded in its turn: decoded, it can take twelve times the memory that is counted.
  */
 import type { GossipSub } from '@libp2p/gossipsub'
 import type { PeerId, Stream } from '@libp2p/interface'
@@ -38,7 +38,10 @@ type Internals = {
 type Encoded = { subarray(): Uint8Array }
 type Rpc = { subscriptions: unknown[]; messages: Message[]; control?: unknown }
 type Message = { topic: string; data?: Uint8Array }
-/** On a topic's validator. The library marks a message as seen before it validates, so refusing a sender only then would suppress honest copies. */
+/**
+ * On a topic's validator. The library marks a message as seen before it validates, so refusing a sender only then would
+ * suppress honest copies.
+ */
 export type SenderCheck = { maySend: (peerId: string, bytes: Uint8Array, backlogBytes: number) => boolean }
 /** Resolves when a peer's input may be processed. */
 export type PeerTurn = (peer: PeerId, signal: AbortSignal) => Promise<void>
@@ -80,8 +83,8 @@ export function patchIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
         for (const part of partsOf(bytes, RPC_FIELDS.messages)) {
           await takeTurn({ isInOne: true })
           const [message] = decoded(internals, part).messages
-          // Topics that we have not joined have no validator, score or size limit. The library's `allowedTopics` would also discard subscriptions, which
-          // peers send only once, possibly before we join.
+          // Topics that we have not joined have no validator, score or size limit. The library's `allowedTopics` would
+          // also discard subscriptions, which peers send only once, possibly before we join.
           if (message === undefined || !pubsub.getTopics().includes(message.topic)) continue
           // One RPC may hold thousands of forged signatures.
           if (!internals.acceptFrom(peerId)) break

@@ -1,6 +1,7 @@
 /**
- * Replaces the handler of @libp2p/ping (https://github.com/libp2p/specs/blob/master/ping/ping.md). The library's handler
- * never cancels its deadline, which keeps each closed stream and its input for ten seconds, outside every limit.
+ * Replaces the handler of @libp2p/ping (https://github.com/libp2p/specs/blob/master/ping/ping.md). The library's
+ * handler never cancels its deadline, which keeps each closed stream and its input for ten seconds, outside every
+ * limit.
  */
 import type { Stream } from '@libp2p/interface'
 import { type Ping, type PingComponents, type PingInit, ping } from '@libp2p/ping'

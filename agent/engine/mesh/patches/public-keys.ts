@@ -1,6 +1,6 @@
 /**
- * Lets @libp2p/crypto read no public keys but Ed25519, which every node has. Its parser for RSA keys loops over a length
- * that the sender chooses: 29 bytes took twenty seconds and 3 GiB (5.1.23 and 5.2.1).
+ * Lets @libp2p/crypto read no public keys but Ed25519, which every node has. Its parser for RSA keys loops over a
+ * length that the sender chooses: 29 bytes took twenty seconds and 3 GiB (5.1.23 and 5.2.1).
  *
  * Keys arrive in Noise, identify, gossip, peer records and peer ids, so this patches the decoder that they all pass.
  */

@@ -14,11 +14,17 @@ const CLAIMS_MAX = 2_048
 const LAN_CLAIMS_MAX = 1_024
 /** A sender that missed two queries (lan.ts) has moved. Its claim gives way to the next one for that peer. */
 const LAN_STALE_MS = 25 * 60_000
-/** Sources whose claims are tried in one dial, and as many senders on the LAN. They are drawn at random, so that neither the first nor the last can hide the rest. */
+/**
+ * Sources whose claims are tried in one dial, and as many senders on the LAN. They are drawn at random, so that neither
+ * the first nor the last can hide the rest.
+ */
 const SOURCES_MAX = 8
 /** The source of addresses whose claim was replaced or evicted. */
 const UNKNOWN = 'unknown'
-/** The source for the peer book's addresses. Without one, a stranger could make them the last of its own series just by naming them. */
+/**
+ * The source for the peer book's addresses. Without one, a stranger could make them the last of its own series just by
+ * naming them.
+ */
 export const BOOK = 'book'
 const LAN = 'lan'
 

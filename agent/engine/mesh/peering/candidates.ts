@@ -1,6 +1,6 @@
 /**
- * Dial candidates from the LAN, the peer book, the DHT and other members, each with the time of its next attempt. It does no I/O and has no clock, so
- * that its rules are easy to test: back-off with jitter, priority, and a size limit.
+ * Dial candidates from the LAN, the peer book, the DHT and other members, each with the time of its next attempt. It
+ * does no I/O and has no clock, so that its rules are easy to test: back-off with jitter, priority, and a size limit.
  */
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { hostIn, isPublicHost, rangeOf } from '../addresses.ts'
@@ -15,9 +15,14 @@ const BACKOFF_FIRST_MS = 1_000
 const BACKOFF_MAX_MS = 5 * 60_000
 /** For a node without peers, which others have no way to find. */
 const BACKOFF_ALONE_MAX_MS = 15_000
-/** Two peers discover each other at the same moment (mDNS). The larger peer id waits this long, so that only one dials. */
+/**
+ * Two peers discover each other at the same moment (mDNS). The larger peer id waits this long, so that only one dials.
+ */
 const SECOND_MS = 1_500
-/** A connection that lasted this long was a good one, and is dialled again at once when it breaks. Longer than the connection manager's GRACE_MS. */
+/**
+ * A connection that lasted this long was a good one, and is dialled again at once when it breaks. Longer than the
+ * connection manager's GRACE_MS.
+ */
 const LASTED_MS = 60_000
 const REDIAL_MS = 500
 /** Members that have failed this often take turns, so that none waits for the others to fail as often. */
@@ -42,7 +47,10 @@ export type Candidate = {
   /** Not dialled before this time. */
   dueMs: number
   heardMs: number
-  /** From when a member may be dialled early, because the LAN or the DHT has news of it. Anyone can make that up, so members that are due go first. */
+  /**
+   * From when a member may be dialled early, because the LAN or the DHT has news of it. Anyone can make that up, so
+   * members that are due go first.
+   */
   sightedMs?: number | undefined
 }
 
@@ -71,7 +79,10 @@ export class Candidates {
     return this.#known.size
   }
 
-  /** Records a peer and its addresses. A LAN sighting or a new address resets the back-off, but a member's only on its own word. `isOwn`: the peer itself gave them. */
+  /**
+   * Records a peer and its addresses. A LAN sighting or a new address resets the back-off, but a member's only on its
+   * own word. `isOwn`: the peer itself gave them.
+   */
   hear(
     peerId: string,
     addresses: readonly Multiaddr[],
@@ -100,7 +111,8 @@ export class Candidates {
       return
     }
     const hasMoved = source === 'network' && addresses.some((one) => !known.addresses.some((old) => old.equals(one)))
-    // Anyone can make claims in the DHT or on the LAN, so they never displace known addresses. The dialler also gets them from address-claims.ts.
+    // Anyone can make claims in the DHT or on the LAN, so they never displace known addresses. The dialler also gets
+    // them from address-claims.ts.
     const isClaim = source === 'dht' || source === 'lan'
     known.addresses = isClaim ? merge(known.addresses, addresses) : merge(addresses, known.addresses)
     known.ranges = rangesOf(known.addresses)
@@ -146,7 +158,9 @@ export class Candidates {
     known.dueMs = nowMs + backoffMs(known.failures, BACKOFF_MAX_MS, this.#random)
   }
 
-  /** The connection closed after `lastedMs`. A short one counts as a failure: the peer has no room, or keeps crashing. */
+  /**
+   * The connection closed after `lastedMs`. A short one counts as a failure: the peer has no room, or keeps crashing.
+   */
   lost(peerId: string, lastedMs: number, nowMs: number): void {
     const known = this.#known.get(peerId)
     if (known === undefined) return
@@ -175,7 +189,10 @@ export class Candidates {
     }
   }
 
-  /** Nearest source, fewest failures, then at random. A member's source may be a stranger's claim, so it counts only until a dial has failed. */
+  /**
+   * Nearest source, fewest failures, then at random. A member's source may be a stranger's claim, so it counts only
+   * until a dial has failed.
+   */
   #rank({ isMember, source, failures }: Candidate): number {
     if (isMember && failures > 0) return ORDER.length * 100 + Math.min(failures, FAILURES_RANKED_MAX)
     return ORDER.indexOf(source) * 100 + Math.min(failures, 90) + this.#random()
@@ -198,8 +215,8 @@ export class Candidates {
 }
 
 /**
- * Reorders round-robin by address range, starting with the ranges least represented in `connected` (one entry per peer), because Sybil peers cluster in
- * a few ranges. The LAN counts as one range and goes first.
+ * Reorders round-robin by address range, starting with the ranges least represented in `connected` (one entry per
+ * peer), because Sybil peers cluster in a few ranges. The LAN counts as one range and goes first.
  */
 export function spread(due: readonly Candidate[], connected: Iterable<string>): Candidate[] {
   const counts = new Map<string, number>()
@@ -241,7 +258,9 @@ export function backoffMs(failures: number, maxMs: number, random: () => number)
   return fullMs * (0.5 + random() / 2)
 }
 
-/** New addresses first, without duplicates. They are copies: a decoded address keeps the whole message that it came in. */
+/**
+ * New addresses first, without duplicates. They are copies: a decoded address keeps the whole message that it came in.
+ */
 function merge(fresh: readonly Multiaddr[], old: readonly Multiaddr[]): Multiaddr[] {
   return [...new Set([...fresh, ...old].map(String))].slice(0, ADDRESSES_MAX).map((text) => multiaddr(text))
 }

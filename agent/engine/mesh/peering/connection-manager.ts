@@ -1,14 +1,20 @@
 /**
- * Keeps this node connected: dials bootstraps, discovered peers and remembered peers until there are enough, and closes surplus connections.
+ * Keeps this node connected: dials bootstraps, discovered peers and remembered peers until there are enough, and closes
+ * surplus connections.
  *
- * The node dials up to half of `maxPeers` and accepts inbound connections up to all of it, so every node of a large network finds room; a small network
- * is a full mesh. Surplus connections close after a grace period, in which a new node can learn of others from its bootstrap. Bootstraps stay, and so do
- * connections in use, except those of strangers whose address range is above its share. A bootstrap that disconnects us is not redialled while there are enough other peers.
+ * The node dials up to half of `maxPeers` and accepts inbound connections up to all of it, so every node of a large
+ * network finds room; a small network is a full mesh. Surplus connections close after a grace period, in which a new
+ * node can learn of others from its bootstrap. Bootstraps stay, and so do connections in use, except those of strangers
+ * whose address range is above its share. A bootstrap that disconnects us is not redialled while there are enough other
+ * peers.
  *
- * Members and strangers are counted separately, so strangers never displace members. Some strangers are always dialled, in different sites if possible, because all inbound ones could
- * belong to one attacker. So are strangers at a few different hosts of the LAN. Address ranges with few peers are dialled first, and those with the most are trimmed first.
+ * Members and strangers are counted separately, so strangers never displace members. Some strangers are always dialled,
+ * in different sites if possible, because all inbound ones could belong to one attacker. So are strangers at a few
+ * different hosts of the LAN. Address ranges with few peers are dialled first, and those with the most are trimmed
+ * first.
  *
- * Members of a network with too few connections are wanted regardless of the limits: they are dialled first and never trimmed.
+ * Members of a network with too few connections are wanted regardless of the limits: they are dialled first and never
+ * trimmed.
  */
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { withTimeout } from '../../../base/abort.ts'
@@ -31,10 +37,16 @@ const DIALLED_SHARE = 0.5
 const DIALLED_MAX = 8
 /** The share of outbound strangers that is dialled and kept regardless of inbound connections. */
 const CHOSEN_SHARE = 0.5
-/** For each kind of peer, so that made-up peers delay no member. Each costs 10 ms of CPU on both ends; the queue of peers can wait. */
+/**
+ * For each kind of peer, so that made-up peers delay no member. Each costs 10 ms of CPU on both ends; the queue of
+ * peers can wait.
+ */
 const DIALS_MAX = 4
 const DIAL_MS_MAX = 10_000
-/** A younger surplus connection stays, since the peer is still discovering others. Shorter than LASTED_MS in candidates.ts. */
+/**
+ * A younger surplus connection stays, since the peer is still discovering others. Shorter than LASTED_MS in
+ * candidates.ts.
+ */
 const GRACE_MS = 30_000
 /** An address range's share of connections is never smaller: a household's machines may all arrive at once. */
 const SHARE_MIN = 4
@@ -51,7 +63,10 @@ const DIALLED_AHEAD_MS = 3_000
 /** While more peers are needed: how soon a new peer is asked for others, and the longest interval when none turn up. */
 const ASK_FIRST_MS = 500
 const ASK_MAX_MS = 30 * 60_000
-/** The first time we look for our neighbours in the DHT, and how often after that: it connects to up to twenty of them for a while. */
+/**
+ * The first time we look for our neighbours in the DHT, and how often after that: it connects to up to twenty of them
+ * for a while.
+ */
 const NEIGHBOURS_FIRST_MS = 60_000
 const NEIGHBOURS_EVERY_MS = 60 * 60_000
 /** With fewer peers known, every lookup meets most of them anyway. */
@@ -309,7 +324,10 @@ export class ConnectionManager implements AsyncDisposable {
     for (const candidate of chosen) if (free[kindOf(candidate)]-- > 0) this.#begin(this.#dial(candidate))
   }
 
-  /** Which strangers to dial although there are enough. A peer can get itself dialled, so neither one site nor one host of the LAN may take all places. */
+  /**
+   * Which strangers to dial although there are enough. A peer can get itself dialled, so neither one site nor one host
+   * of the LAN may take all places.
+   */
   #extraRoom(links: readonly Link[], dialling: number): { count: number; fits: (one: Candidate) => boolean }[] {
     const sites = this.#dialledSites(links)
     const senders = new Set(links.map(({ peerId }) => this.#host.senderOf(peerId)).filter(Boolean))
@@ -321,7 +339,10 @@ export class ConnectionManager implements AsyncDisposable {
     ].filter(({ count }) => count > 0)
   }
 
-  /** Reorders so that the sources that named the candidates take turns, as do the senders within the LAN's. The dials under way count. */
+  /**
+   * Reorders so that the sources that named the candidates take turns, as do the senders within the LAN's. The dials
+   * under way count.
+   */
   #bySource(due: readonly Candidate[]): Candidate[] {
     const underWay = [...this.#dialling.keys()].map((peerId) => ({ peerId }))
     const ordered = (all: readonly Candidate[], groupOf: (peerId: string) => string) =>
@@ -393,7 +414,10 @@ export class ConnectionManager implements AsyncDisposable {
     }
   }
 
-  /** The links to close, from the fullest ranges and their fullest addresses. A busy or young one is spared within its range's share, and no other range pays for that. */
+  /**
+   * The links to close, from the fullest ranges and their fullest addresses. A busy or young one is spared within its
+   * range's share, and no other range pays for that.
+   */
   #surplus(now: number, links: readonly Link[], limits: { room: number; share: number; chosen: Link[] }): Link[] {
     const { room, share, chosen } = limits
     if (links.length <= room) return []

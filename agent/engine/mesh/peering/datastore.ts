@@ -1,10 +1,11 @@
 /**
- * A bounded in-memory datastore for libp2p's peer store and the DHT's provider records. Strangers can write to it, so its limits hold for any input.
- * Peers and provider records have separate limits. When one is reached, the address range that holds the most loses entries: those of its key that holds
- * the most, least recently used first.
+ * A bounded in-memory datastore for libp2p's peer store and the DHT's provider records. Strangers can write to it, so
+ * its limits hold for any input. Peers and provider records have separate limits. When one is reached, the address
+ * range that holds the most loses entries: those of its key that holds the most, least recently used first.
  *
- * Entries are indexed by parent path, so a provider query reads only one content id's entries, whereas datastore-core's MemoryDatastore scans them all.
- * Nothing survives a restart: useful peers are in the peer book, and this node announces its content again.
+ * Entries are indexed by parent path, so a provider query reads only one content id's entries, whereas datastore-core's
+ * MemoryDatastore scans them all. Nothing survives a restart: useful peers are in the peer book, and this node
+ * announces its content again.
  */
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { NotFoundError } from '@libp2p/interface'
@@ -18,7 +19,10 @@ import { inTurns } from '../limits/yielding.ts'
 const BYTES_MAX = 12 * 1024 * 1024
 /** What an entry takes besides its name and value. */
 const OVERHEAD_BYTES = 200
-/** A member may hold this many times as much as a range of strangers, so even the largest entry of a member outlasts the smallest of a stranger. */
+/**
+ * A member may hold this many times as much as a range of strangers, so even the largest entry of a member outlasts the
+ * smallest of a stranger.
+ */
 const MEMBER_SHARES = 100
 /** Peers that we have only heard of share one group. */
 const NEVER_MET: Standing = { isMember: false, group: '' }
@@ -146,7 +150,10 @@ export class BoundedDatastore extends BaseDatastore {
   }
 }
 
-/** Only the first providers are used. Ranges take turns, in random order, so that neither the first nor the last to announce can hide the rest. */
+/**
+ * Only the first providers are used. Ranges take turns, in random order, so that neither the first nor the last to
+ * announce can hide the rest.
+ */
 function listingOrder(providers: Entry[]): Entry[] {
   const shuffled = providers.map((entry) => ({ entry, rank: Math.random() })).sort((a, b) => a.rank - b.rank)
   return inTurns(shuffled, ({ entry }) => entry.standing.group).map(({ one }) => one.entry)

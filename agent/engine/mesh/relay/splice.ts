@@ -1,4 +1,7 @@
-/** Joins two streams, forwarding data, half-closes and resets with back-pressure. Yamux's window bounds the data in flight after a pause. */
+/**
+ * Joins two streams, forwarding data, half-closes and resets with back-pressure. Yamux's window bounds the data in
+ * flight after a pause.
+ */
 
 import type { Stream } from '@libp2p/interface'
 import { onDrained } from '../../../../protocols/drained.ts'
@@ -23,7 +26,10 @@ type Side = Pick<
   | 'writeBufferLength'
 >
 
-/** Resolves with the bytes that went through, when both streams are closed. Never rejects. `windowBytes` limits each side's window. */
+/**
+ * Resolves with the bytes that went through, when both streams are closed. Never rejects. `windowBytes` limits each
+ * side's window.
+ */
 export async function splice(one: Side, other: Side, windowBytes: () => number): Promise<number> {
   const counted = { bytes: 0 }
   pour(one, other, counted, windowBytes)

@@ -1,6 +1,7 @@
 /**
- * Keeps a flood of TCP connections from libp2p, where each costs about 2 ms even if it says nothing. A few address ranges could otherwise fill the kernel's
- * queue for everybody. A socket is passed on only when its first bytes arrive, and only within a budget.
+ * Keeps a flood of TCP connections from libp2p, where each costs about 2 ms even if it says nothing. A few address
+ * ranges could otherwise fill the kernel's queue for everybody. A socket is passed on only when its first bytes arrive,
+ * and only within a budget.
  */
 import type { Socket } from 'node:net'
 import { performance } from 'node:perf_hooks'
@@ -11,13 +12,16 @@ import { interceptAccepts } from '../patches/tcp.ts'
 
 /** For all sites (/24, /48) together. More than can get handshakes. */
 export const ACCEPTS = { burst: 2_048, everyMs: 10 }
-/** The same for ranges that members have used. They need a limit too: a stranger can share one, or forward a member's connection from its own. */
+/**
+ * The same for ranges that members have used. They need a limit too: a stranger can share one, or forward a member's
+ * connection from its own.
+ */
 export const MEMBER_RANGE_ACCEPTS = { burst: 2_048, everyMs: 5 }
 /** On top of that, for the very addresses that members have used, so that their neighbours cannot use it up. */
 const MEMBER_HOST_ACCEPTS = { burst: 256, everyMs: 50 }
 /**
- * Node accepts one connection in each turn of the event loop, so while the loop is saturated the kernel's queue grows, and members wait in it too.
- * A stranger's connection then counts as several.
+ * Node accepts one connection in each turn of the event loop, so while the loop is saturated the kernel's queue grows,
+ * and members wait in it too. A stranger's connection then counts as several.
  */
 export const SATURATED = { share: 0.9, lookMs: 100, weight: 16 }
 /** Sockets that have not spoken, and how long they may take. A dialler speaks at once, unless a packet is lost. */
@@ -74,7 +78,10 @@ function saturation(): () => boolean {
   }
 }
 
-/** Sockets that have not spoken. `yielding` would be fairer, but it visits every holder, and here arrivals have no budget yet. */
+/**
+ * Sockets that have not spoken. `yielding` would be fairer, but it visits every holder, and here arrivals have no
+ * budget yet.
+ */
 class Silent {
   /** Oldest first, each with the function that removes it. */
   readonly #all = new Map<Socket, () => void>()

@@ -1,13 +1,13 @@
 /**
- * Dials a peer directly: TCP first, then QUIC in parallel if TCP is slow or fails, like Happy Eyeballs. The losing attempt is cancelled or refused as a
- * duplicate (admission/duplicates.ts).
+ * Dials a peer directly: TCP first, then QUIC in parallel if TCP is slow or fails, like Happy Eyeballs. The losing
+ * attempt is cancelled or refused as a duplicate (admission/duplicates.ts).
  *
- * On a path that silently drops large packets, TCP connects and then stalls, whereas QUIC finds a packet size that passes. So QUIC goes first for a peer
- * whose new TCP connections keep stalling.
+ * On a path that silently drops large packets, TCP connects and then stalls, whereas QUIC finds a packet size that
+ * passes. So QUIC goes first for a peer whose new TCP connections keep stalling.
  *
  * libp2p's dial queue is only for addresses that the user, a token or a member itself gave. All others are unverified,
- * and are dialled beside the queue, within a limit of their own (peering/dial-limit.ts). In the queue they would hold its
- * slots, and be merged with dials to the same peer.
+ * and are dialled beside the queue, within a limit of their own (peering/dial-limit.ts). In the queue they would hold
+ * its slots, and be merged with dials to the same peer.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection, Libp2p, PeerId } from '@libp2p/interface'
@@ -27,7 +27,10 @@ import { isQuic } from './quic.ts'
 
 /** For a dial whose caller set no narrower limit: several addresses, at DIAL_ADDRESS_MS each. */
 const DIAL_MS_MAX = 10_000
-/** TCP is faster for bulk data and detects dead peers at once, so it gets a head start long enough for a transoceanic handshake. */
+/**
+ * TCP is faster for bulk data and detects dead peers at once, so it gets a head start long enough for a transoceanic
+ * handshake.
+ */
 const QUIC_AFTER_MS = 400
 /** Head start for a member's own addresses, for the same reason. */
 const UNVERIFIED_AFTER_MS = 400
@@ -52,7 +55,10 @@ export type DiallerOptions = {
   hasQuic: boolean
   isDirect: (peer: PeerId) => boolean
   addressClaims: Pick<AddressClaims, 'claims'>
-  /** The addresses that a member itself gave; undefined for a stranger. libp2p has none for a member that this node has not met since its start. */
+  /**
+   * The addresses that a member itself gave; undefined for a stranger. libp2p has none for a member that this node has
+   * not met since its start.
+   */
   announced: (peerId: string) => readonly Multiaddr[] | undefined
   log: Log
 }
@@ -94,7 +100,10 @@ export class Dialler {
     return this.#dial(addresses, { one, series: inSeries(one) }, withTimeout(DIAL_MS_MAX, signal))
   }
 
-  /** Dials a member's own addresses first, then `heard` and whatever else was said of the peer. `isNeeded`: the user named it. */
+  /**
+   * Dials a member's own addresses first, then `heard` and whatever else was said of the peer. `isNeeded`: the user
+   * named it.
+   */
   async dialHeard(peer: PeerId, heard: readonly Multiaddr[], outer: AbortSignal, isNeeded = false): Promise<void> {
     const announced = this.#options.announced(peer.toString())
     const own = (announced ?? []).map((address) => withPeer(address, peer))
@@ -148,7 +157,10 @@ export class Dialler {
     }
   }
 
-  /** Dials over QUIC so that the peer observes our source address. The outcome is ignored, since it may be refused as a duplicate. */
+  /**
+   * Dials over QUIC so that the peer observes our source address. The outcome is ignored, since it may be refused as a
+   * duplicate.
+   */
   async touch(peer: PeerId, host: string, signal: AbortSignal): Promise<void> {
     const { node, hasQuic, log } = this.#options
     if (!hasQuic) return
@@ -179,7 +191,9 @@ export class Dialler {
     return (await peerStore.has(peer)) ? (await peerStore.get(peer)).addresses.map(({ multiaddr }) => multiaddr) : []
   }
 
-  /** For a peer that moved. The first response may be false or out of date, so the lookup goes on until a dial succeeds. */
+  /**
+   * For a peer that moved. The first response may be false or out of date, so the lookup goes on until a dial succeeds.
+   */
   async #dialByDht(peer: PeerId, signal: AbortSignal, isNeeded: boolean): Promise<void> {
     const { node, isDirect, log } = this.#options
     if (node.services.dht === undefined || isDirect(peer)) return

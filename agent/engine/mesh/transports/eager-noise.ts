@@ -1,10 +1,11 @@
 /**
- * Saves one round trip per dial. libp2p normally proposes Noise by multistream-select and waits for the reply. Noise is our only option, so this dialler
- * starts the handshake at once and verifies the reply when it arrives. The bytes on the wire are unchanged, and any listener that reads in order is
- * compatible (go-libp2p and rust-libp2p call this lazy negotiation).
+ * Saves one round trip per dial. libp2p normally proposes Noise by multistream-select and waits for the reply. Noise is
+ * our only option, so this dialler starts the handshake at once and verifies the reply when it arrives. The bytes on
+ * the wire are unchanged, and any listener that reads in order is compatible (go-libp2p and rust-libp2p call this lazy
+ * negotiation).
  *
- * libp2p needs two hooks. The protector, which sees a raw connection first, feeds the expected reply to our multistream-select. The encrypter strips the
- * real reply before Noise sees it.
+ * libp2p needs two hooks. The protector, which sees a raw connection first, feeds the expected reply to our
+ * multistream-select. The encrypter strips the real reply before Noise sees it.
  */
 import type {
   ConnectionEncrypter,
@@ -52,7 +53,10 @@ export function eager<Components>(makeNoise: MakeEncrypter<Components>): {
   }
 }
 
-/** Consumes the listener's reply in the background and passes on what follows. An unexpected reply aborts the connection. */
+/**
+ * Consumes the listener's reply in the background and passes on what follows. An unexpected reply aborts the
+ * connection.
+ */
 async function takeAnswer(raw: MessageStream, signal: AbortSignal = NEVER): Promise<void> {
   const prelude = new Prelude(raw)
   try {

@@ -1,6 +1,7 @@
 /**
- * The cryptography of Noise (Noise_XX_25519_ChaChaPoly_SHA256) on node:crypto. Keys are imported once per connection instead of once per message, which
- * removes most of the overhead of a bulk transfer. The bytes on the wire are unchanged.
+ * The cryptography of Noise (Noise_XX_25519_ChaChaPoly_SHA256) on node:crypto. Keys are imported once per connection
+ * instead of once per message, which removes most of the overhead of a bulk transfer. The bytes on the wire are
+ * unchanged.
  *
  * For `noise({ crypto: noiseCrypto })`. No plaintext is returned before its tag is verified.
  */

@@ -1,11 +1,18 @@
 /**
- * Counts strangers' connections that are open or draining in the native code. Each takes 220 KB, and stays after its end for three probe timeouts (RFC 9000,
- * 10.2), even if its handshake failed. The peer chooses how long those are, and the native code does not tell when it lets go.
+ * Counts strangers' connections that are open or draining in the native code. Each takes 220 KB, and stays after its
+ * end for three probe timeouts (RFC 9000, 10.2), even if its handshake failed. The peer chooses how long those are, and
+ * the native code does not tell when it lets go.
  */
 
-/** Three times the longest acknowledgement delay (16 s) plus three round trips, each as long as a handshake and a hello may take. */
+/**
+ * Three times the longest acknowledgement delay (16 s) plus three round trips, each as long as a handshake and a hello
+ * may take.
+ */
 export const DRAINING_MS = 120_000
-/** Three probe timeouts, in round trips. Each is one plus four times their variance, which a late acknowledgement can raise to almost three. */
+/**
+ * Three probe timeouts, in round trips. Each is one plus four times their variance, which a late acknowledgement can
+ * raise to almost three.
+ */
 const DRAINING_ROUND_TRIPS = 40
 /** The longest that a timer can run. */
 const TIMER_MS_MAX = 2 ** 31 - 1

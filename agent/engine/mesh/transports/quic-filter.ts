@@ -1,10 +1,11 @@
 /**
- * Has the kernel drop QUIC packets before the native code reads them, since that queues all it can read and offers no way to refuse any.
+ * Has the kernel drop QUIC packets before the native code reads them, since that queues all it can read and offers no
+ * way to refuse any.
  *
- * - A site (addresses.ts) that sends masses of tiny frames is blocked for a while. They count only after a handshake, and connections do not
- *   migrate, so the source is not forged.
- * - After many handshakes of strangers (quic-draining.ts), the ports are reserved for the sites of members. If that does not help, since anybody can
- *   forge a first packet, they take no new connections.
+ * - A site (addresses.ts) that sends masses of tiny frames is blocked for a while. They count only after a handshake,
+ *   and connections do not migrate, so the source is not forged.
+ * - After many handshakes of strangers (quic-draining.ts), the ports are reserved for the sites of members. If that
+ *   does not help, since anybody can forge a first packet, they take no new connections.
  * - All input is paused while the QUIC thread is stuck (quic-thread.ts).
  *
  * Known gap: a site is folded into 32 bits, so an attacker with millions of IPv6 /48s may find one that passes for a
@@ -35,7 +36,10 @@ const FRAME_CPU_MS = 0.007
 const SITE_SHARE = 0.05
 const SITES_MAX = 4_096
 export const BLOCK_MS = 10 * 60_000
-/** Of blocked sites, and of members' sites; the oldest go first. Such a program fits twice in the 20 KiB that older kernels allow a socket. */
+/**
+ * Of blocked sites, and of members' sites; the oldest go first. Such a program fits twice in the 20 KiB that older
+ * kernels allow a socket.
+ */
 const LISTED_MAX = 128
 /** The numbers of draining connections at which the ports are reserved, and closed to new connections. */
 export const DRAINING = { reserved: 256, closed: 768 }

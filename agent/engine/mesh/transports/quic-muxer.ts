@@ -1,6 +1,7 @@
 /**
- * A libp2p muxer over one QUIC connection. The first stream carries the hello (protocols/hello/spec.md), and no other is opened or accepted before that
- * succeeds. A peer that sends too much before then is disconnected, and so is a stranger that sends masses of tiny frames.
+ * A libp2p muxer over one QUIC connection. The first stream carries the hello (protocols/hello/spec.md), and no other
+ * is opened or accepted before that succeeds. A peer that sends too much before then is disconnected, and so is a
+ * stranger that sends masses of tiny frames.
  */
 
 import { setTimeout as delay } from 'node:timers/promises'
@@ -20,9 +21,15 @@ import type { QuicConnection } from './quic-connection.ts'
 import { QuicInput } from './quic-input.ts'
 import { type NativeStream, QuicStream, STREAM_WINDOW_BYTES } from './quic-stream.ts'
 
-/** For all streams of a connection, sized for sixteen stalled readers. Tunnels never stall here: see tunnels/credit-stream.ts. */
+/**
+ * For all streams of a connection, sized for sixteen stalled readers. Tunnels never stall here: see
+ * tunnels/credit-stream.ts.
+ */
 export const CONNECTION_WINDOW_BYTES = 64 * 1024 * 1024
-/** What a stream costs without any data. One frame can open thousands, and they outlive a reset for as long as the peer likes. */
+/**
+ * What a stream costs without any data. One frame can open thousands, and they outlive a reset for as long as the peer
+ * likes.
+ */
 const STREAM_BYTES = 32 * 1024
 /** Input allowed before the hello completes: its messages of up to 35 KB each, plus what an honest peer pipelines. */
 const UNPROVEN_BYTES_MAX = 256 * 1024

@@ -1,6 +1,7 @@
 /**
- * The thread that owns QUIC's native objects. Their synchronous methods and their finalizers wait for a lock, which a peer can keep busy by sending
- * frames that are slow to process. That must not stop the event loop, so it knows the objects only by number (quic-thread.ts).
+ * The thread that owns QUIC's native objects. Their synchronous methods and their finalizers wait for a lock, which a
+ * peer can keep busy by sending frames that are slow to process. That must not stop the event loop, so it knows the
+ * objects only by number (quic-thread.ts).
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { parentPort, workerData } from 'node:worker_threads'
@@ -72,7 +73,10 @@ const operations = {
     return add(await found.native.inboundConnection())
   },
 
-  /** Waits for handshakes on any port, and returns their number. The native code starts them by itself, and reports no failed ones. */
+  /**
+   * Waits for handshakes on any port, and returns their number. The native code starts them by itself, and reports no
+   * failed ones.
+   */
   async newHandshakes(): Promise<number> {
     let handshakes = 0
     while (handshakes === 0) {

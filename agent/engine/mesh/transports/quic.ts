@@ -1,6 +1,8 @@
 /**
- * QUIC as the second direct transport: UDP, libp2p's TLS 1.3 profile with the same Ed25519 identities, and native streams. We use only the native code of
- * @chainsafe/libp2p-quic, in a thread of its own (quic-worker.ts). A connection opens only after the hello on its first stream (admission/gate.ts).
+ * QUIC as the second direct transport: UDP, libp2p's TLS 1.3 profile with the same Ed25519 identities, and native
+ * streams. We use only the native code of
+ * @chainsafe/libp2p-quic, in a thread of its own (quic-worker.ts). A connection opens only after the hello on its first
+ * stream (admission/gate.ts).
  *
  * On platforms without the native code, the agent warns once and uses TCP only.
  *
@@ -147,7 +149,10 @@ export class Quic implements AsyncDisposable {
     return last !== undefined && performance.now() - last.ms < FROM_MS_MAX ? last.place : undefined
   }
 
-  /** The ports that dials to IPv4 come from. No other user can send from them, since they are bound at every address. Empty if unknown. */
+  /**
+   * The ports that dials to IPv4 come from. No other user can send from them, since they are bound at every address.
+   * Empty if unknown.
+   */
   async diallingPorts(): Promise<number[]> {
     await this.#prepareDial('127.0.0.1')
     return wildcardPorts().filter((port) => !this.#filter.guards(port))
@@ -158,7 +163,10 @@ export class Quic implements AsyncDisposable {
     return this.#dial(address, this.#libp2p.upgrader, signal, true)
   }
 
-  /** Accepts a single connection from one peer on a punched, unannounced port. Disposing the listener also closes the connection. */
+  /**
+   * Accepts a single connection from one peer on a punched, unannounced port. Disposing the listener also closes the
+   * connection.
+   */
   async listenPunched(port: number, peer: string): Promise<PunchedListener> {
     const arrived = Promise.withResolvers<MultiaddrConnection>()
     let isTaken = false
@@ -212,7 +220,9 @@ export class Quic implements AsyncDisposable {
     if (await this.#thread.call('prepareDial', host)) disableReceiveOffload()
   }
 
-  /** The native client offers one peer's session tickets to the next. A huge one fails that handshake, and is then gone. */
+  /**
+   * The native client offers one peer's session tickets to the next. A huge one fails that handshake, and is then gone.
+   */
   async #handshake(host: string, port: number, signal: AbortSignal): Promise<number> {
     for (let tickets = 0; ; tickets++) {
       try {
