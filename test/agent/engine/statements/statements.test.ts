@@ -65,7 +65,7 @@ describe('members that meet', () => {
     expect(a.net.policy?.statement.version).toBe(1)
     a.home.clock.at = now + 60_000
     await until('it has the policy', () => a.net.policy?.statement.version === 9)
-    expect(warning()).toBeUndefined()
+    await expect.poll(warning).toBeUndefined()
   })
 
   it('have the same revocations and policy afterwards, and are told when', async () => {
