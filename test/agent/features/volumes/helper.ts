@@ -20,6 +20,8 @@ export type HelperOptions = {
   uid?: number
   /** The first subordinate id of PODMAN_UID. */
   firstId?: number
+  /** An installed `agent`, in place of this tree's sources. */
+  installed?: string
 }
 
 export type Helper = AsyncDisposable & {
@@ -37,7 +39,7 @@ export type Helper = AsyncDisposable & {
 }
 
 /** It knows the user PODMAN_UID. Start it before a TestPodman that is to see its mounts: the machine's own mounts may not be shared. */
-export async function startHelper({ diskBytes, uid = 0, firstId }: HelperOptions = {}): Promise<Helper> {
+export async function startHelper({ diskBytes, uid = 0, firstId, installed }: HelperOptions = {}): Promise<Helper> {
   await using stack = new AsyncDisposableStack()
   const directory = await mkdtemp(join(tmpdir(), 'volumes-'))
   stack.defer(() => rm(directory, { recursive: true }))
@@ -66,8 +68,7 @@ export async function startHelper({ diskBytes, uid = 0, firstId }: HelperOptions
   stack.defer(() => stop())
   const start = async () => {
     const command = [
-      process.execPath,
-      MAIN,
+      ...(installed === undefined ? [process.execPath, MAIN] : [installed]),
       VOLUMES_COMMAND,
       imageDirectory,
       mountDirectory,
