@@ -116,7 +116,7 @@ async function thousandPeers(report: Report, net: Net): Promise<void> {
   const rest = { probePort: AGENT_PORTS.first, uses: [], offers: [], forward: [], guests: [], holes: [], circuits: [] }
   const before = await resident()
   const tookMs = await timed(async () => {
-    await helper.want({ ...own, peers, input, ...rest })
+    await helper.want({ ...own, peers, input, output: [], reached: [], denied: [], ...rest })
     await helper.setEndpoints(peers.map(({ key }, at) => ({ key, place: { address: '127.0.0.1', port: 40_000 + at } })))
   })
   report.result({ what: `${PEERS} peers: configured`, unit: 'ms', samples: [tookMs], goal: { atMost: 1_000 } })

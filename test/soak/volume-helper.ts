@@ -45,7 +45,7 @@ async function soak(machine: Machine): Promise<void> {
 
   await shell('useradd -u 1234 someone')
   for (const id of [A, B]) await ask({ verb: 'mount', id, sizeBytes: IMAGE_BYTES_MIN })
-  await ask({ verb: 'checkOut', id: A, from: undefined })
+  await ask({ verb: 'checkOut', id: A, from: null })
   const onA = await ask({ verb: 'expose', id: A, uid: 0 })
   const listing = await shell(`cd ${onA}; ${FILES}; ${LISTING}`)
   await ask({ verb: 'snapshot', id: A, name: NAME, unlessSameAs: undefined })

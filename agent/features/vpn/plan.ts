@@ -34,8 +34,8 @@ export type Plan = Pick<
   'peers' | 'uses' | 'offers' | 'input' | 'output' | 'reached' | 'forward' | 'denied' | 'guests'
 >
 
-type Denied = NonNullable<Wanted['denied']>
-type Output = NonNullable<Wanted['output']>
+type Denied = Wanted['denied']
+type Output = Wanted['output']
 /** A member or a guest. */
 type Party = { judged: Judged; key: string; addresses: string[]; untilMs: number }
 
@@ -53,11 +53,11 @@ export function planOf(
     offers: [],
     input: [],
     reached: routes.map((route) => reachedIn(route, taken.get(route.peerId) ?? [])),
+    output: [],
     forward: [],
+    denied: [],
     guests: [],
   }
-  const denied: Denied = []
-  const output: Output = []
   for (const { site, choice, devices } of joined) {
     const { membership, id } = site.network
     const partyOf = (judged: Judged, key: string, untilMs: number): Party => {
@@ -83,20 +83,20 @@ export function planOf(
     const granted = new GrantedPorts(membership)
     try {
       addAccess(plan, membership, granted, choice, [...members, ...guests])
-      output.push(...reachedBy(granted, [membership.self], members))
+      plan.output.push(...reachedBy(granted, [membership.self], members))
       for (const one of deniedAt(grants, membership.subjectOf(membership.self), offered, askers, granted))
-        denied.push(one)
+        plan.denied.push(one)
       for (const guest of guests) addVisits(plan, granted, [guest.judged, membership.self], guest, members)
     } catch (error) {
       if (error instanceof OverBudget) return { overBudget: site }
       throw error
     }
   }
-  return { ...plan, output, peers: merged(plan.peers), ...(denied.length > 0 && { denied }) }
+  return { ...plan, peers: merged(plan.peers) }
 }
 
 /** A router also lets through what is granted for its wider subnets. `all` are its routes. */
-function reachedIn({ subnet }: Route, all: readonly Route[]): NonNullable<Wanted['reached']>[number] {
+function reachedIn({ subnet }: Route, all: readonly Route[]): Wanted['reached'][number] {
   const granted = all.flatMap((one) => (one.ports && contains(one.subnet, subnet) ? one.ports : []))
   const unionOf = (protocol: 'tcp' | 'udp') => {
     const ranges: [number, number][] = []

@@ -52,6 +52,8 @@ const granting = (address: string): Wanted => ({
   uses: ['exit'],
   offers: [],
   input: [{ from: [address], ports: { ping: true, tcp: [], udp: [] } }],
+  output: [],
+  reached: [],
   forward: [],
   denied: [{ from: [address], to: '10.0.0.0/8' }],
   guests: [],
@@ -66,7 +68,7 @@ async function start(saved?: Wanted, [program, ...before]: [string, ...string[]]
   const read = (name: string) => readFileSync(path(name), 'utf8').trim()
   writeFileSync(path('nft'), NFT, { mode: 0o755 })
   writeFileSync(path('allow'), 'use exit\n')
-  if (saved) writeFileSync(path('wanted.json'), JSON.stringify({ wanted: saved, forwarding: [] }))
+  if (saved) writeFileSync(path('wanted.json'), JSON.stringify({ wanted: saved }))
   const words = ['--net', process.execPath, MAIN, 'serve-vpn', directory, directory, path('allow'), path('socket')]
   const child = spawn(program, [...before, 'unshare', ...words], {
     env: { PATH: `${directory}:${process.env.PATH}` },
@@ -285,8 +287,10 @@ describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
   })
 
   test('takes ICMP errors only about connections from its address in the VPN', () => {
-    const wanted = granting(REFUSED)
-    const [own = '', lan, peer] = [ownAddresses(wanted)[0], '192.168.7.2', '240.0.0.9']
+    const [lan, peer] = ['192.168.7.2', '240.0.0.9']
+    const output: Wanted['output'] = [{ to: [peer], ports: { ping: false, tcp: [], udp: [[9, 9]] } }]
+    const wanted = { ...granting(REFUSED), output }
+    const [own = ''] = ownAddresses(wanted)
     const client = `let count = 0
       for (const from of ['${lan}', '${own}']) {
         const socket = dgram.createSocket('udp4').bind(0, from).on('error', () => {

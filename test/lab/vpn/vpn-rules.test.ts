@@ -9,7 +9,7 @@ import { needs } from '../../support/needs.ts'
 
 const NODE = 'a'.repeat(64)
 const UID = 54_321
-/** `corp` stands for another tunnel, with wg-quick's rules. The last two rules are an older helper's, and the last route an intruder's. */
+/** `corp` stands for another tunnel, with wg-quick's rules. The last route is an intruder's. */
 const MACHINE = `link add lan up type veth peer name corp
 link set corp up
 link add ${VPN_DEVICE} up type veth
@@ -21,8 +21,6 @@ route add default dev corp table 7
 rule add table 7
 rule add table main suppress_prefixlength 0
 rule add to 10.20.0.0/16 table 7
-rule add priority 5300 protocol 2 table main suppress_prefixlength 7
-rule add priority 5301 protocol 2 iif lo uidrange ${UID}-${UID} table main
 address add 240.1.1.1/32 dev ${VPN_DEVICE}
 route add 240.0.0.0/4 dev ${VPN_DEVICE} src 240.1.1.1 table ${ROUTE_TABLE}
 `

@@ -22,7 +22,8 @@ const place = { id, snapshot: name, path: list((value): value is string => bytes
 const VERBS = {
   room: {},
   mount: { id, sizeBytes: optional(integer(IMAGE_BYTES_MIN, Number.MAX_SAFE_INTEGER)) },
-  checkOut: { id, from: optional(name) },
+  // `null` empties the volume, which a missing field must not do.
+  checkOut: { id, from: nullable(name) },
   expose: { id, uid: integer(0, 2 ** 32 - 2) },
   hide: { id },
   seal: { id },
@@ -78,6 +79,10 @@ function integer(min: number, max: number): Check<number> {
 
 function optional<T>(check: Check<T>): Check<T | undefined> {
   return (value): value is T | undefined => value === undefined || check(value)
+}
+
+function nullable<T>(check: Check<T>): Check<T | null> {
+  return (value): value is T | null => value === null || check(value)
 }
 
 function list<T>(check: Check<T>): Check<readonly T[]> {

@@ -19,7 +19,7 @@ export function connectDisks(socket: string | undefined): Disks {
         throw new AgentError('usage', `a volume needs at least ${IMAGE_BYTES_MIN / 2 ** 20} MiB`)
       return ask({ verb: 'mount', id, sizeBytes })
     },
-    checkOut: (id, from) => tell({ verb: 'checkOut', id, from }),
+    checkOut: (id, from) => tell({ verb: 'checkOut', id, from: from ?? null }),
     expose: (id, uid) => ask({ verb: 'expose', id, uid }),
     hide: (id) => tell({ verb: 'hide', id }),
     seal: (id) => tell({ verb: 'seal', id }),

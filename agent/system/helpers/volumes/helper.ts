@@ -137,7 +137,7 @@ async function perform(
     case 'mount':
       return image.mount(call.sizeBytes)
     case 'checkOut':
-      return image.checkOut(call.from)
+      return image.checkOut(call.from ?? undefined)
     case 'expose':
       return image.expose(call.uid)
     case 'hide':

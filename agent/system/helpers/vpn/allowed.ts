@@ -102,8 +102,8 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
     uses: [...uses],
     offers,
     peers,
-    ...(wanted.output && { output: wanted.output.map((grant) => ({ ...grant, to: grant.to.filter(isValid) })) }),
-    ...(wanted.reached && { reached: wanted.reached.filter(({ to }) => routed.has(to)) }),
+    output: wanted.output.map((grant) => ({ ...grant, to: grant.to.filter(isValid) })),
+    reached: wanted.reached.filter(({ to }) => routed.has(to)),
     ...(wanted.containers && { containers: wanted.containers.filter(isInside) }),
     circuits: toldMs + CIRCUIT_LEASE_MS > nowMs ? circuits : [],
     input: wanted.input

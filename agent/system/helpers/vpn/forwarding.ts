@@ -20,16 +20,9 @@ export class Forwarding {
     this.#ours = ours
   }
 
-  /** Earlier versions listed the `inherited` devices with the wanted state. */
-  static async open(file: string, inherited: readonly string[] = []): Promise<Forwarding> {
-    const saved = await readFile(file, 'utf8').catch(() => undefined)
-    const forwarding = new Forwarding(file, saved?.split('\n').filter(Boolean) ?? inherited)
-    if (saved === undefined && inherited.length > 0) await forwarding.#record(inherited)
-    return forwarding
-  }
-
-  get devices(): readonly string[] {
-    return this.#ours
+  static async open(file: string): Promise<Forwarding> {
+    const saved = await readFile(file, 'utf8').catch(() => '')
+    return new Forwarding(file, saved.split('\n').filter(Boolean))
   }
 
   /** Leaves out those that someone else has switched on. */

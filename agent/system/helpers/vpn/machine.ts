@@ -51,13 +51,12 @@ export class Machine {
   }
 
   static async open(places: Places, uid: number): Promise<Machine> {
-    const saved = await readFile(join(places.state, WANTED_FILE), 'utf8')
-      .then((text) => JSON.parse(text) as { wanted: unknown; forwarding?: string[] })
-      .catch(() => undefined)
-    const machine = new Machine(places, uid, await Forwarding.open(join(places.state, 'forwarding'), saved?.forwarding))
+    const machine = new Machine(places, uid, await Forwarding.open(join(places.state, 'forwarding')))
     try {
       machine.#toldMs = (await stat(machine.#file)).mtimeMs
-      machine.#wanted = parseAs(wantedSchema, saved?.wanted)
+      const saved = JSON.parse(await readFile(machine.#file, 'utf8')) as { wanted: object }
+      // 0.2.0 left out an empty list of denials.
+      machine.#wanted = parseAs(wantedSchema, { denied: [], ...saved.wanted })
     } catch {
       // Nothing was wanted, or the agent will say it again.
     }
@@ -257,8 +256,7 @@ export class Machine {
 
   /** On a full disk the state is removed, since an outdated one could bring back a revoked grant. */
   async #save(): Promise<void> {
-    // After a downgrade, the helper looks for the devices here.
-    const saved = JSON.stringify({ wanted: this.#wanted, forwarding: this.#forwarding.devices })
+    const saved = JSON.stringify({ wanted: this.#wanted })
     try {
       await writeFile(`${this.#file}.new`, saved, { mode: 0o600, flush: true })
       await utimes(`${this.#file}.new`, new Date(), new Date(this.#toldMs))

@@ -29,7 +29,7 @@ const DEVICE_NAME = /^[\w.@-]{1,15}$/
 
 type Family = '-4' | '-6'
 type Route = { dst: string; type?: string; dev?: string; gateway?: string; prefsrc?: string; table?: string }
-type Rule = { priority: number; protocol?: string; dst?: string; dstlen?: number; table?: string }
+type Rule = { priority: number; protocol?: string; dst?: string; dstlen?: number }
 
 export async function setAddresses(wanted: Wanted): Promise<void> {
   type Link = { mtu: number; flags: string[]; addr_info: { local: string; prefixlen: number; scope: string }[] }
@@ -150,10 +150,8 @@ function rulesFor(uses: readonly string[], uid: number): Map<string, string> {
   return rules.set(`${PRIORITY.tunnel}`, `not fwmark ${MARK} lookup ${ROUTE_TABLE}`)
 }
 
-function keyOf({ priority, dst, dstlen = 32, table }: Rule): string {
-  if (dst !== undefined) return `${priority} to ${dst}/${dstlen}`
-  // As an older helper made it.
-  return priority === PRIORITY.own && table === MAIN ? `${priority} lookup main` : `${priority}`
+function keyOf({ priority, dst, dstlen = 32 }: Rule): string {
+  return dst === undefined ? `${priority}` : `${priority} to ${dst}/${dstlen}`
 }
 
 async function ruleChanges(family: Family, wanted: ReadonlyMap<string, string>) {

@@ -203,7 +203,6 @@ function firewall(wanted: Wanted): string[] {
 
 /** The receiver checks the grants too, but one that ignored the policy would get what a client sends, such as its password. */
 function sending(wanted: Wanted): string[] {
-  if (wanted.output === undefined) return []
   const [ipv4] = ownAddresses(wanted)
   return [
     chain('sending', 'filter hook output priority 0', [
@@ -235,16 +234,14 @@ function sending(wanted: Wanted): string[] {
   ]
 }
 
-function guestsOf({ output = [], peers }: Wanted): string[] {
+function guestsOf({ output, peers }: Wanted): string[] {
   const members = new Set(output.flatMap(({ to }) => to))
   return peers.flatMap(({ addresses }) => addresses.filter((one) => !members.has(one)))
 }
 
 /** What may pass in one direction of a flow that this machine has begun. */
 function reachable(wanted: Wanted, direction: Direction): string[] {
-  const { output, reached = [], uses } = wanted
-  // An older agent asked for this state.
-  if (output === undefined) return ['accept']
+  const { output, reached, uses } = wanted
   const { server, refuse } = direction
   const field = direction === REQUEST ? 'daddr' : 'saddr'
   // The narrowest route takes a packet.
@@ -286,7 +283,7 @@ function contained({ uses }: Wanted, uids: readonly string[]): string[] {
 
 /** The denials and grants of what this machine offers. `device` is a further condition for grants. */
 function routable(
-  { offers, forward, denied = [] }: Wanted,
+  { offers, forward, denied }: Wanted,
   direction: Direction,
   { device, verdict }: { device: string; verdict: string },
 ): string[] {

@@ -65,19 +65,15 @@ export const wanted = z.strictObject({
   /** Who may reach this machine. */
   input: list(z.strictObject({ from: addresses, ports })).max(ITEMS_MAX),
   /** What this machine may reach at each member. The other peers are its guests, which are not restricted. */
-  output: list(z.strictObject({ to: addresses, ports }))
-    .max(ITEMS_MAX)
-    .exactOptional(),
+  output: list(z.strictObject({ to: addresses, ports })).max(ITEMS_MAX),
   /** The same for the subnets that it uses. No `ports` means everything. */
-  reached: list(z.strictObject({ to: subnet, ports: ports.exactOptional() }))
-    .max(ITEMS_MAX)
-    .exactOptional(),
+  reached: list(z.strictObject({ to: subnet, ports: ports.exactOptional() })).max(ITEMS_MAX),
   /** Who may go through it: to what it offers, as members know it, or as a guest to the IPv4 addresses of members. No `ports` means everything. */
   forward: list(z.strictObject({ from: addresses, to: destination, ports: ports.exactOptional() })).max(ITEMS_MAX),
   /** What `forward` does not open after all. `to` is a subnet as members know it. No `ports` means everything. */
-  denied: list(z.strictObject({ from: list(z.ipv4()).min(1).max(PEERS_MAX), to: subnet, ports: ports.exactOptional() }))
-    .max(ITEMS_MAX)
-    .exactOptional(),
+  denied: list(
+    z.strictObject({ from: list(z.ipv4()).min(1).max(PEERS_MAX), to: subnet, ports: ports.exactOptional() }),
+  ).max(ITEMS_MAX),
   guests: list(z.strictObject({ from: z.ipv4(), to: list(z.ipv4()).max(PEERS_MAX), ports })).max(ITEMS_MAX),
   /** Datagrams between WireGuard's port and this place use `localPort`. */
   holes: list(place4.extend({ localPort: agentPort })).max(HOLES_MAX),

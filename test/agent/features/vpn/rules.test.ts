@@ -157,6 +157,9 @@ describe('the helper', () => {
     uses: ['exit', '10.1.0.0/16', '10.0.0.0/7', '8.8.8.0/24'],
     offers: [{ to: 'exit' }, { to: '10.1.0.0/16' }, { to: '192.168.7.0/24', as: '10.71.0.0/24' }],
     input: [],
+    output: [],
+    reached: [],
+    denied: [],
     forward: ['exit', '10.1.0.0/16', '10.71.0.0/24'].map((to) => ({ from: ['240.1.2.3'], to })),
     guests: [],
     holes: [],
@@ -259,5 +262,11 @@ describe('the helper', () => {
     ['a circuit on a server’s port', { circuits: [[side, side]] }],
   ])('refuses %s', (_, change) => {
     expect(wanted.safeParse({ ...greedy, ...change }).success).toBe(false)
+  })
+
+  it.each(Object.keys(greedy))('refuses a request without %s', (field) => {
+    const incomplete = Object.fromEntries(Object.entries(greedy).filter(([name]) => name !== field))
+    expect(wanted.safeParse(greedy).success).toBe(true)
+    expect(wanted.safeParse(incomplete).success).toBe(false)
   })
 })

@@ -112,6 +112,12 @@ describe('parseCall', () => {
     expect(parse({ ...call, ...change })).toThrow('refused a call')
   })
 
+  it('empties a volume only if the call says so, not if it lacks the snapshot', () => {
+    const checkOut = { verb: 'checkOut', id: call.id }
+    expect(parse({ ...checkOut, from: null })()).toEqual({ ...checkOut, from: null })
+    expect(parse(checkOut)).toThrow('an invalid from')
+  })
+
   it('refuses anything else', () =>
     fc.assert(
       fc.property(fc.jsonValue(), (value) => {
