@@ -137,8 +137,6 @@ const room = z.object({
   restarts: z.array(slot).max(REPLICAS_MAX).exactOptional(),
   /** Those of its instances of that name. */
   settings: z.array(z.string().max(SETTING_LENGTH_MAX)).max(SETTINGS_MAX).exactOptional(),
-  /** Older nodes refuse a `standby` with `volumeIds`. */
-  checksVolumeIds: z.literal(true).exactOptional(),
 })
 
 export const usage = z.object({

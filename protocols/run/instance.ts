@@ -48,7 +48,7 @@ export const instanceBody = z.object({
   /** Of two instances with the same name and slot, the one with the lower epoch stops. */
   epoch: ordinal,
   app: cidText,
-  /** The member that answers for `epoch`. Older nodes do not say. */
+  /** The member that answers for `epoch`. Without it, the host does. */
   placedBy: peerId.exactOptional(),
   /** The app that a rollback returns to. */
   earlier: cidText.exactOptional(),

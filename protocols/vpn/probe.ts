@@ -63,7 +63,7 @@ export function newNonce({ isToRecord }: { isToRecord: boolean }): Uint8Array {
   return nonce
 }
 
-/** Whether it was sent to a place from the receiver's record. Older agents say so of every probe. */
+/** Whether it was sent to a place from the receiver's record. */
 export function isToRecord({ nonce }: Pick<Probe, 'nonce'>): boolean {
   return !INDIRECT.equals(nonce.subarray(0, INDIRECT.byteLength))
 }

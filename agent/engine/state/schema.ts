@@ -25,7 +25,6 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   failover: 1,
   folders: 1,
   'former-labels': 1,
-  'former-names': 1,
   'forwarded-ports': 1,
   'given-names': 13,
   'heard-names': 1,

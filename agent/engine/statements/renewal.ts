@@ -304,7 +304,7 @@ export class Renewal implements AsyncDisposable {
   /** Accepts only a newer certificate for this node; an older one would revert later changes. */
   #taken(peerId: string, chain: Chain): boolean | string {
     const { membership } = this.#options
-    // A rename's certificate comes with its statement, and again for older agents.
+    // A rename's certificate comes with its statement, and again when the issuer confirms its delivery.
     if (sameBytes(chain.bytes, membership.chain.bytes)) return false
     if (!this.#isAnswered(peerId)) return 'too-often'
     const own = membership.chain.statement

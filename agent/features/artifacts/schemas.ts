@@ -98,9 +98,8 @@ export type ArtifactDetail = z.infer<typeof artifactDetail>
 export const searchResult = z.object({
   artifacts: z.array(artifact),
   truncated: z.boolean(),
-  /** Missing in replies from older agents. */
-  images: z.array(image).exactOptional(),
-  imagesTruncated: z.boolean().exactOptional(),
+  images: z.array(image),
+  imagesTruncated: z.boolean(),
 })
 export type SearchResult = z.infer<typeof searchResult>
 

@@ -9,7 +9,7 @@ export function backupRoutes(backup: () => Promise<BlobReader>): Route[] {
       method: 'POST',
       path: 'backup',
       summary: 'Back up keys, networks, policies, names, pins and configuration, as a tar.gz that is not encrypted',
-      // Refuses an older command, which would send a passphrase and expect encryption.
+      // A caller that sends a passphrase expects encryption, and must be refused.
       input: z.strictObject({}),
       answers: 'bytes',
       handle: backup,

@@ -5,7 +5,7 @@
  * Known gap: whoever is on a path can pass its probes and drop its traffic, and the path then looks healthy.
  */
 import { sameBytes } from '../../../protocols/membership/statement.ts'
-import { CIRCUIT_PORTS, VPN_PORT } from '../../../protocols/vpn/addresses.ts'
+import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { decodeProbe, encodeProbe, isToRecord, newNonce, type ProbeKey } from '../../../protocols/vpn/probe.ts'
 import type { DeviceBody } from '../../../protocols/vpn/records.ts'
 import { isUndialable } from '../../engine/mesh/addresses.ts'
@@ -60,7 +60,6 @@ export class Link {
   endpoint: Place | undefined
   readonly #init: LinkInit
   readonly #paths = new Map<string, Path>()
-  #addresses: readonly string[] = []
   /** The last that the peer has named. It names none just after a start. */
   #outside: DeviceBody['outside']
   #trafficMs = Number.NEGATIVE_INFINITY
@@ -114,7 +113,6 @@ export class Link {
   /** Replaces the places from the peer's record. One that still works stays, if there is room. */
   offer({ addresses, outside = this.#outside }: Pick<DeviceBody, 'addresses' | 'outside'>): void {
     this.#outside = outside
-    this.#addresses = [...addresses, ...(outside ? [outside.address] : [])]
     const places = [
       ...addresses.map((address) => ({ place: { address, port: VPN_PORT }, kind: 'direct' as const })),
       ...(outside?.port === undefined ? [] : [{ place: outside as Place, kind: 'punched' as const }]),
@@ -197,10 +195,9 @@ export class Link {
       return
     }
     if (probe.type === 'call') this.wake()
-    const path =
-      isToRecord(probe) && !this.#mayBeCircuit(from)
-        ? this.add(from, { kind: 'punched', origin: 'learned' })
-        : this.#paths.get(placeText(from))
+    const path = isToRecord(probe)
+      ? this.add(from, { kind: 'punched', origin: 'learned' })
+      : this.#paths.get(placeText(from))
     // A relay can pass probes on from any place, and anyone can replay one. So a path that both ends have only learned leads through a third party.
     if (path === undefined || (path.origin === 'learned' && !isToRecord(probe))) return
     send(encodeProbe(keys.sending, { type: 'pong', nonce: probe.nonce }), path)
@@ -218,12 +215,6 @@ export class Link {
 
   get #isAwake(): boolean {
     return this.#isWanted || this.#init.now() - this.#calledMs < AWAKE_MS
-  }
-
-  /** A circuit whose setup was given up may still deliver an older agent's probes, and must not pass for a path without a relay. */
-  #mayBeCircuit({ address, port }: Place): boolean {
-    const isPeers = this.#addresses.includes(address)
-    return port >= CIRCUIT_PORTS.first && port <= CIRCUIT_PORTS.last && !isPeers
   }
 
   get #isWanted(): boolean {

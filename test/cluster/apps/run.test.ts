@@ -7,7 +7,6 @@ import { once } from 'node:events'
 import { readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
-import { DatabaseSync } from 'node:sqlite'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import { openDatabase } from '../../../agent/engine/state/database.ts'
 import { localVolumes, Volumes } from '../../../agent/features/apps/host/volumes.ts'
@@ -154,33 +153,11 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     net.pi = await net.lab.restart(net.pi, { loopback: {}, flags })
   })
 
-  test('keeps an offered port off 127.0.0.1, and moves that of an older container when asked', async () => {
-    const engine = net.engines.nas
-    const published = async () => {
-      const name = (await running('nas', 'web'))[0]?.Names[0] ?? ''
-      return { name, bound: (await inspect(engine.api, name))?.NetworkSettings.Ports?.['8080/tcp'] }
-    }
-    const secret = [{ HostIp: expect.stringMatching(/^127\.[1-9]/), HostPort: expect.stringMatching(/^6[1-5]\d{3}$/) }]
-    const { name, bound } = await published()
-    expect(bound).toMatchObject(secret)
-
-    await net.lab.end(net.nas)
-    const path = `/containers/${name}/json`
-    const { Image, Config } = await engine.api.call<{ Image: string; Config: { Labels: object } }>('GET', path)
-    await removeContainer(engine.api, name)
-    const portmappings = [8080, 1].map((port) => ({ host_ip: '127.0.0.1', container_port: port }))
-    await engine.api.call('POST', '/containers/create', {
-      json: { name, image: Image, labels: Config.Labels, portmappings },
-    })
-    await engine.api.call('POST', `/containers/${name}/start`)
-    net.nas = await net.lab.restart(net.nas)
-    await until(async () => (await page()) === 'home/team/app:1', soon('web answers'))
-    const [, cid = ''] = /web pages.*agent\s+run\s+(\w+)/s.exec((await net.nas.run('status')).stdout) ?? []
-    expect((await net.nas.status()).warnings.map(({ code }) => code)).toContain('instance.exposed')
-    await whenInstances(net.laptop, 'web', ([one]) => one?.online && one.state === 'healthy')
-    await says(net.laptop, 'run', cid, '--name', 'web')
-    expect((await published()).bound).toMatchObject(secret)
-    await until(async () => (await page()) === 'home/team/app:1', soon('web answers again'))
+  test('keeps an offered port off 127.0.0.1', async () => {
+    const name = (await running('nas', 'web'))[0]?.Names[0] ?? ''
+    expect((await inspect(net.engines.nas.api, name))?.NetworkSettings.Ports?.['8080/tcp']).toMatchObject([
+      { HostIp: expect.stringMatching(/^127\.[1-9]/), HostPort: expect.stringMatching(/^6[1-5]\d{3}$/) },
+    ])
   })
 
   test('lists apps with --on for a reader, and shows logs and runs commands only for an admin', async () => {
@@ -685,26 +662,12 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     await expect.poll(() => net.engines.nas.containers()).toEqual(before)
   })
 
-  test('removes what an older agent ran under a name like an id, and keeps its data', async () => {
-    const id = `bafyrei${'a'.repeat(52)}`
-    const withData = [...APP, '--node', 'nas', '-v', 'legacy:/data']
-    // Together, so that they race to create the volume.
-    await Promise.all(['named', 'grouped'].map((name) => says(net.laptop, ...withData, '--name', name)))
-    await says(net.nas, 'exec', 'named', '--', 'sh', '-c', 'echo kept > /data/note')
-    await whenInstances(net.laptop, 'grouped', ([one]) => one)
-    await net.nas.end('SIGKILL')
-    {
-      using db = new DatabaseSync(join(net.nas.state, 'state.db'))
-      const change = db.prepare('UPDATE run_assignments SET slot = ?, fields = json_set(fields, ?, ?) WHERE slot = ?')
-      change.run(`${id}.0`, '$.name', id, 'named.0')
-      change.run('grouped.0', '$.project', id, 'grouped.0')
-    }
-    net.nas = await net.lab.restart(net.nas)
-    for (const name of ['named', 'grouped']) {
-      await until(async () => (await running('nas', name)).length === 0, soon(`${name} is removed`))
-      await whenInstances(net.laptop, name, (all) => all.length === 0)
-    }
-    expect(await says(net.nas, ...withData, '--', 'cat', '/data/note')).toBe('kept')
+  test('creates a volume once for two apps that start together', async () => {
+    const withData = [...APP, '--node', 'nas', '-v', 'common:/data']
+    await Promise.all(['writer', 'reader'].map((name) => says(net.laptop, ...withData, '--name', name)))
+    await says(net.nas, 'exec', 'writer', '--', 'sh', '-c', 'echo shared > /data/note')
+    expect(await says(net.nas, 'exec', 'reader', '--', 'cat', '/data/note')).toBe('shared')
+    await says(net.nas, 'rm', 'writer', 'reader')
   })
 
   test('brings apps back after a power cut, except those that were stopped', async () => {

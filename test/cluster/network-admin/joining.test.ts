@@ -150,7 +150,7 @@ describe('a token', () => {
     const [gone, ended] = await Promise.all([start('gone'), start('ended')])
     const token = await invite(founder)
     const [invitation] = await used()
-    await says(founder, 'invite', '--withdraw', invitation?.id ?? '')
+    await says(founder, 'invite', 'rm', invitation?.id ?? '')
     expect(await refusalOf(gone, token)).toContain(UNKNOWN)
 
     await joinWith(gone, await invite(founder))

@@ -34,7 +34,7 @@ const QUESTIONS = [
   ['member', 'list'],
   ['policy', 'show'],
   ['search'],
-  ['invite', '--list'],
+  ['invite', 'ls'],
   ['audit', '--limit', '1000'],
   ['config', 'show'],
 ]

@@ -216,7 +216,7 @@ describe('secrets', () => {
     for (const agent of [founder, gate, web]) {
       for (const path of ['config', 'status', 'networks', 'members', 'policy', 'invitations', 'doctor'])
         printed.push(JSON.stringify(await agent.client.get(path)))
-      for (const words of [['config', 'show'], ['network', 'show', 'home'], ['invite', '--list'], ['audit']])
+      for (const words of [['config', 'show'], ['network', 'show', 'home'], ['invite', 'ls'], ['audit']])
         await says(agent, ...words)
       // What goes wrong must not show what it was about.
       const token = await agent.run(

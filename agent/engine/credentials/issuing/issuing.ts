@@ -154,7 +154,7 @@ export class Issuer {
       gave: (membership, key, what) => this.gave(membership, key, what),
       now,
     })
-    this.renames = new Renames({ db, names, heard: this.heardNames, certificates, revoker: this.#revoker, now })
+    this.renames = new Renames({ names, heard: this.heardNames, certificates, revoker: this.#revoker, now })
   }
 
   /**

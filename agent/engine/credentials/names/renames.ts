@@ -3,14 +3,12 @@
  * elsewhere, or here after the backup from which this node was restored. See protocols/membership/name-changes.ts.
  */
 
-import { fromHex } from '../../../../protocols/hex.ts'
 import type { Chain } from '../../../../protocols/membership/certificate.ts'
 import { invitedAs } from '../../../../protocols/membership/name-origin.ts'
 import { ENDED_NAMES_MAX } from '../../../../protocols/membership/revocation-fields.ts'
 import { sameBytes } from '../../../../protocols/membership/statement.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
-import { type Database, durably, migrate } from '../../state/database.ts'
 import { rootFor } from '../issuing/authority.ts'
 import type { IssuedCertificates } from '../issuing/issued-certificates.ts'
 import type { Revoker } from '../issuing/revoker.ts'
@@ -18,18 +16,7 @@ import type { Membership, MembershipChange } from '../membership.ts'
 import type { GivenNames } from './given-names.ts'
 import type { HeardNames } from './heard-names.ts'
 
-/** The renames of earlier versions, until the root key has signed them. Runs after the Networks migrations. */
-const SCHEMA = [
-  `CREATE TABLE former_names (
-     network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE,
-     key TEXT NOT NULL,
-     name TEXT NOT NULL,
-     until_ms INTEGER NOT NULL
-   ) STRICT;`,
-]
-
 type RenamesDeps = {
-  readonly db: Database
   readonly names: GivenNames
   readonly heard: HeardNames
   readonly certificates: IssuedCertificates
@@ -37,13 +24,12 @@ type RenamesDeps = {
   readonly now: () => number
 }
 
-type Change = { key: Uint8Array; names: string[]; chain?: Uint8Array; issued?: number }
+type Change = { key: Uint8Array; names: string[]; chain?: Uint8Array }
 
 export class Renames {
   readonly #deps: RenamesDeps
 
   constructor(deps: RenamesDeps) {
-    migrate(deps.db, 'former-names', SCHEMA)
     this.#deps = deps
   }
 
@@ -105,7 +91,6 @@ export class Renames {
   #catchUp(membership: Membership, count: number): void {
     const { id, revocations, rootKey } = membership
     const { names } = this.#deps
-    if (rootKey !== 'absent') this.#signEarlier(membership)
     const changed = revocations.names.since(count)
     const rivals = changed.map(({ chain }) => chain && names.assigneeOf(id, chain.statement.name))
     for (const key of [...changed.map((one) => one.key), ...rivals.filter((one) => one !== undefined)]) {
@@ -132,20 +117,6 @@ export class Renames {
       certificates.put(id, chain, { lifetimeMs: stored?.lifetimeMs, isOwed: false })
     else if (last.name !== name) return
     if (!invitedAs(chain.statement) && !names.isRenamedTo(id, { key, name })) names.adoptRename(id, { key, name })
-  }
-
-  #signEarlier(membership: Membership): void {
-    const { db, names } = this.#deps
-    const { id } = membership
-    const take = db.prepare('DELETE FROM former_names WHERE network = ? RETURNING key, name')
-    if (db.prepare('SELECT 1 FROM former_names WHERE network = ?').get(id) === undefined) return
-    membership.together(() => {
-      for (const row of durably(db, () => take.all(id)) as { key: string; name: string }[]) {
-        const key = Uint8Array.from(fromHex(row.key))
-        // Their dates are unknown, and they must not undo a later rename.
-        if (names.assignedTo(id, key) !== row.name) this.#sign(membership, { key, names: [row.name], issued: 0 })
-      }
-    })
   }
 
   #sign(membership: Membership, change: Change): void {

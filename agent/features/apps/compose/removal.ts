@@ -10,9 +10,7 @@ export type Scope = { project: string; network: string | undefined }
 
 /** @throws {AgentError} `usage` if no network is named and this machine is in several */
 export async function instancesOf({ client }: Session, { project, network }: Scope): Promise<InstanceView[]> {
-  const { instances } = await client.get<InstanceList>('instances', { project, network })
-  // An older agent lists every project.
-  return instances.filter((one) => one.project === project)
+  return (await client.get<InstanceList>('instances', { project, network })).instances
 }
 
 /**

@@ -102,10 +102,9 @@ export async function formGroup(
     const seat = async (peerId: string) => {
       const node = site.hosts.nameOf(peerId)
       const step = (text: string) => emit({ type: 'step', slot, node, text })
-      const checksIds = all.find((one) => one.peerId === peerId)?.room?.checksVolumeIds
       const app = group.hosts.includes(peerId) && {
         app: manifest,
-        ...(checksIds && volumeIds.length > 0 && { volumeIds }),
+        ...(volumeIds.length > 0 && { volumeIds }),
         ...(project && { project }),
         ...(origin && { authors: origin.authors }),
         ...(origin?.isForeign && { foreign: true as const }),

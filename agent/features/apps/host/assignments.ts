@@ -11,7 +11,6 @@ const STEPS = [
     network TEXT NOT NULL, slot TEXT NOT NULL, fields TEXT NOT NULL, manifest BLOB NOT NULL, earlier BLOB, PRIMARY KEY (network, slot)
   ) STRICT;`,
 ]
-/** A part of its own, so that an older agent still opens the database. */
 const UNFINISHED_STEPS = [
   'CREATE TABLE run_unfinished (container TEXT PRIMARY KEY, network TEXT NOT NULL, name TEXT NOT NULL, volumes TEXT NOT NULL) STRICT;',
 ]

@@ -25,7 +25,6 @@ import type { Podman } from '../podman/podman.ts'
 import { progressSteps } from './progress.ts'
 import type { Preparation, Supply } from './supply.ts'
 import type { Unused } from './unused.ts'
-import { localVolumes } from './volumes.ts'
 
 /** Nix gives every file this time. */
 const NIX_TIME_MS = 1_000
@@ -81,9 +80,6 @@ export class Environments implements Supply {
 
   sweep: NonNullable<Supply['sweep']> = async (instances) => {
     const { podman, owner, unused } = this.#deps
-    // Older agents used volumes.
-    for (const { Name } of await localVolumes(podman))
-      if (Name.startsWith(`${owner}-nix-`)) await this.#remove(`/volumes/${Name}`)
     const all = await podman.call<{ RepoTags: string[] | null }[]>('GET', '/images/json', { fields: ['RepoTags'] })
     const ours = all
       .flatMap(({ RepoTags }) => RepoTags ?? [])

@@ -6,7 +6,7 @@
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { manifestCid } from '../../../../protocols/artifact/artifact.ts'
-import { type App, decodeApp, ID_PATTERN } from '../../../../protocols/run/app.ts'
+import { type App, decodeApp } from '../../../../protocols/run/app.ts'
 import type { RequestOf, Room } from '../../../../protocols/run/exchange.ts'
 import {
   INSTANCE_KIND,
@@ -39,7 +39,7 @@ import { isServing } from './supervisor.ts'
 import type { Work } from './supply.ts'
 import { Sweeper } from './sweeper.ts'
 import { Unfinished } from './unfinished.ts'
-import { exposureWarnings, forgottenWarnings, lapseWarnings } from './warnings.ts'
+import { forgottenWarnings, lapseWarnings } from './warnings.ts'
 import { watchContainers } from './watcher.ts'
 
 /** How often Podman's containers are compared with the instances, in case an event was lost. */
@@ -114,15 +114,8 @@ export class Host implements AsyncDisposable {
     })
     this.#announcer = this.#stack.use(new Announcer(network.records, (name) => this.#bodyOf(name), network.log))
     this.#stack.use(network.renew(INSTANCE_KIND, INSTANCE_LEASE_MS))
-    for (const one of assignments.list(network.id)) {
-      if (![one.name, one.project ?? ''].some((name) => ID_PATTERN.test(name)))
-        this.#instances.set(slotName(one), new Instance(one, this.#instanceDeps))
-      else {
-        // An older agent accepted it. Members ignore its record, so nobody could see or stop it. Its volumes stay, as after `agent rm`.
-        network.log.warn({ instance: slotName(one) }, 'instance.name_refused')
-        assignments.delete(network.id, one)
-      }
-    }
+    for (const one of assignments.list(network.id))
+      this.#instances.set(slotName(one), new Instance(one, this.#instanceDeps))
     for (const name of network.records.ownNames(INSTANCE_KIND))
       if (!this.#instances.has(name)) this.#announcer.changed(name)
   }
@@ -241,7 +234,6 @@ export class Host implements AsyncDisposable {
     ailing.push(...forgottenWarnings(this.#deps, this.#sweeper.forgotten))
     for (const name of this.#unfinished.abandoned)
       ailing.push(abandonedWarning(this.#deps.podman, `${name} in ${network}`))
-    ailing.push(...this.list().flatMap((one) => exposureWarnings(this.#deps, one)))
     if (this.#sweeper.fault === undefined || this.#instances.size === 0) return ailing
     const message = `the instances of ${network} are not supervised: ${this.#sweeper.fault}`
     return [{ code: 'podman.unreachable', message, next: '`agent doctor` shows what to do.' }, ...ailing]
@@ -282,7 +274,6 @@ export class Host implements AsyncDisposable {
       if (
         isSame &&
         request.renew === undefined &&
-        !old.supervisor?.exposure &&
         !['exited', 'failed'].includes(old.status.state) &&
         this.#deps.grants.mayPassTo(askedBy, old.asked())
       ) {

@@ -11,7 +11,7 @@ import { once } from 'node:events'
 import { createServer } from 'node:net'
 import type { Container, ContainerSpec } from '../podman/containers.ts'
 
-/** For ports that were asked for there, and for all ports of a container that an older agent created. */
+/** For ports that were asked for there. */
 export const LOCALHOST = '127.0.0.1'
 
 /** Above Linux's default range for source ports, where Podman would choose: a page's server can tell which of those its visitor never uses. */

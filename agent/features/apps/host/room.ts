@@ -60,12 +60,12 @@ export async function roomFor(
   const restarts = host
     .list()
     .filter((one) => one.assignment.name === name)
-    .filter((one) => one.supervisor?.exposure || !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
+    .filter((one) => !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
     .map(({ assignment }) => assignment.slot)
   const hasGpu = gpuDevices(engine.version).length > 0
   const own = host.list().filter((one) => one.assignment.name === name && grants.mayEnter(asker, one.asked()))
   const settings = [...new Set(own.flatMap((one) => settingsOf(one.app)))].slice(0, SETTINGS_MAX)
-  return { freeBytes, instances: host.list().length, ...has, hasGpu, restarts, settings, checksVolumeIds: true }
+  return { freeBytes, instances: host.list().length, ...has, hasGpu, restarts, settings }
 }
 
 function expectRoom(what: string, wantedBytes: number | undefined, freeBytes: number): void {

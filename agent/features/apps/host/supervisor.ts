@@ -71,7 +71,6 @@ export class Supervisor implements AsyncDisposable {
   #changed = Promise.withResolvers<void>()
   #restarts = 0
   /** See environments.ts. */
-  #hasStoreVolume = false
 
   constructor(init: SupervisorInit) {
     this.#init = init
@@ -81,14 +80,6 @@ export class Supervisor implements AsyncDisposable {
   /** Resolves at the next change of status. */
   get changed(): Promise<void> {
     return this.#changed.promise
-  }
-
-  /** Who can get at it because an older agent created its container, as in "web pages can reach". */
-  get exposure(): string | undefined {
-    if (this.#hasStoreVolume) return 'other apps may be able to change the Nix environment of'
-    const { offers = [] } = this.#init.app
-    const isOnLocalhost = offers.some((one) => one.proto === 'tcp' && this.ports.get(portKey(one))?.host === LOCALHOST)
-    return isOnLocalhost ? 'web pages on this machine can reach' : undefined
   }
 
   /** Call when Podman reports that the container is not running. */
@@ -154,7 +145,6 @@ export class Supervisor implements AsyncDisposable {
     const until = new AbortController()
     const signal = AbortSignal.any([this.#stopping.signal, this.#ended.signal, until.signal])
     this.ports = placesOf(seen)
-    this.#hasStoreVolume = seen.Mounts.some(({ Name = '' }) => /^\w+-nix-[0-9a-f]{64}$/.test(Name))
     const checking = this.#checkHealth(Date.parse(seen.State.StartedAt), signal).catch(() => undefined)
     const why = await this.#outgrown(signal).catch(() => undefined)
     until.abort()

@@ -19,14 +19,6 @@ export function lapseWarnings({ network, grants }: Deps, instance: Instance, id:
   return [{ code: 'instance.asker_lapsed', message, next }]
 }
 
-export function exposureWarnings({ network }: Deps, instance: Instance): Warning[] {
-  const { assignment, cid, supervisor } = instance
-  if (supervisor?.exposure === undefined) return []
-  const message = `${supervisor.exposure} ${assignment.name} in ${network.name}, since an older agent created its container`
-  const next = `\`agent run ${cid} --name ${assignment.name}${instance.body.failover ? ' --failover' : ''}\` replaces the container, and keeps its volumes.`
-  return [{ code: 'instance.exposed', message, next }]
-}
-
 /** For containers from before the database was lost. */
 export function forgottenWarnings({ network, podman }: Deps, containers: readonly string[]): Warning[] {
   if (containers.length === 0) return []

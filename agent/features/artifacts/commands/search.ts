@@ -38,10 +38,10 @@ export function addSearch(line: CommandLine): void {
     const q = words.join(' ')
     const result = await client.get<SearchResult>('search', { q, limit, network })
     if (isJson) return terminal.json(result)
-    const { artifacts, images = [] } = result
+    const { artifacts, images } = result
     if (artifacts.length + images.length === 0) terminal.print(...nothingFound(q))
     terminal.print(...resultTables(result, terminal))
-    if (result.truncated || result.imagesTruncated === true)
+    if (result.truncated || result.imagesTruncated)
       terminal.note(`There are more results: try --limit ${Number(limit) * 2}.`)
     const [first] = artifacts
     if (terminal.isInteractive && first !== undefined) {
@@ -58,7 +58,7 @@ export function addSearch(line: CommandLine): void {
 }
 
 /** Artifacts and images have different columns, but neither kind from strangers comes before the other from members. */
-function resultTables({ artifacts, images = [] }: SearchResult, terminal: Terminal): string[] {
+function resultTables({ artifacts, images }: SearchResult, terminal: Terminal): string[] {
   const isLate = images.every(isStrangers) ? () => false : isStrangers
   const tables = [false, true].flatMap((late) => {
     const files = artifacts.filter((one) => isLate(one) === late)

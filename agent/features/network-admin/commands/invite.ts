@@ -1,6 +1,6 @@
 /** `agent invite`: tokens that let other machines in. */
 
-import { type Command, Option } from 'commander'
+import type { Command } from 'commander'
 import { AgentError } from '../../../base/error.ts'
 import { printable, shellWord } from '../../../base/printable.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../../tools/cli/command-line.ts'
@@ -28,8 +28,6 @@ type Options = {
   label?: string[]
   uses: string
   expires: string
-  list?: boolean
-  withdraw?: string
 }
 
 export function addInvite(line: CommandLine): void {
@@ -53,14 +51,7 @@ export function addInvite(line: CommandLine): void {
     .option('--label <k=v>', 'label for the new member; repeatable', collect)
     .option('--uses <number>', 'how many machines may use it', '1')
     .option(...EXPIRES)
-    // The former spellings of `ls` and `rm`, which scripts may use.
-    .addOption(new Option('--list').hideHelp())
-    .addOption(new Option('--withdraw <id>').hideHelp())
-  line.asks<[], Options>(command, async (session, options) => {
-    if (options.withdraw !== undefined) await withdraw(session, options.withdraw)
-    else if (options.list) await list(session, options.network)
-    else await invite(session, options)
-  })
+  line.asks<[], Options>(command, (session, options) => invite(session, options))
   addVerbs(line, command)
 }
 

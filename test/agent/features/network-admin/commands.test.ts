@@ -35,11 +35,11 @@ describe('every command', () => {
     ],
     [['network', 'leave', 'home'], home],
     [['network', 'remove-root', 'home'], { ...home, rootKey: 'absent', may: [], issues: false }],
-    [['invite', '--list'], { invitations: [invitation] }],
+    [['invite', 'ls'], { invitations: [invitation] }],
     [['invite', 'ls'], { invitations: [invitation] }],
     [['invite', 'show', '0123'], invitation],
     [['invite', 'rm', '0123'], invitation],
-    [['invite', '--withdraw', '0123'], invitation],
+    [['invite', 'rm', '0123'], invitation],
     [['member', 'list'], { network: 'home', members }],
     [['member', 'show', 'pear'], { network: 'home', ...pear }],
     [
@@ -96,7 +96,7 @@ describe('every command', () => {
     ['invite --label zone=', /invalid label value/],
     ['invite --label zone=a --label zone=b', /zone is given twice/],
     ['invite --name web_1', /--name cannot be/],
-    ['invite --withdraw zz', /not the id of an invitation/],
+    ['invite rm zz', /not the id of an invitation/],
     ['join un1x --file y', /not both/],
     ['join home', /not its name/],
     ['join un1x --as Web', /--as cannot be/],
@@ -165,7 +165,7 @@ describe('colours', () => {
       members: () => ({ network: 'home', members: members.map((one) => ({ ...one, ...member, state: 'expired' })) }),
       member: () => ({ network: 'home', ...pear, ...member, state: 'expired' }),
     }
-    const screens = ['network list', 'network show home', 'invite --list', 'member list', 'member show pear', 'status']
+    const screens = ['network list', 'network show home', 'invite ls', 'member list', 'member show pear', 'status']
     for (const screen of screens) {
       await using agent = await serve({
         membership: fakeMembership(replaced),
@@ -174,7 +174,7 @@ describe('colours', () => {
       const asked = { socket: agent.socket }
       const { out, status: code } = await run(screen.split(' '), { ...asked, columns: 140 })
       expect([screen, code]).toEqual([screen, 0])
-      expect(out).toContain(screen === 'invite --list' ? '\x1b[2mused up' : '\x1b[31m')
+      expect(out).toContain(screen === 'invite ls' ? '\x1b[2mused up' : '\x1b[31m')
       // The same text as in a pipe, which has none.
       const { out: piped } = await run(screen.split(' '), asked)
       expect(plain(out)).toBe(piped)

@@ -59,7 +59,7 @@ describe('agent invite', () => {
       { network: 'home', name: 'ci-*', labels: { zone: 'a', role: 'ci' }, uses: 20, expiresSeconds: 604_800 },
       { labels: {}, uses: 1, expiresSeconds: 86_400 },
     ])
-    expect((await ask(['invite', '--list'], { invitations: () => [] })).out).toMatch(/agent invite/)
+    expect((await ask(['invite', 'ls'], { invitations: () => [] })).out).toMatch(/agent invite/)
   })
 })
 

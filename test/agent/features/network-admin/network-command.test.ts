@@ -199,7 +199,7 @@ describe('a network that is named', () => {
     const api: Partial<AgentApi> = {
       search: (_words, _limit, network) => {
         asked.push(network)
-        return { artifacts: [found, artifact], truncated: false }
+        return { artifacts: [found, artifact], truncated: false, images: [], imagesTruncated: false }
       },
       artifact: (_ref, network) => {
         asked.push(network)

@@ -4,7 +4,7 @@ import { describe, expect, it } from 'vitest'
 import { Link, type Path } from '../../../../agent/features/vpn/link.ts'
 import { findRoute } from '../../../../agent/features/vpn/search.ts'
 import { RELAYS_MAX } from '../../../../protocols/vpn/exchange.ts'
-import { encodeProbe } from '../../../../protocols/vpn/probe.ts'
+import { encodeProbe, newNonce } from '../../../../protocols/vpn/probe.ts'
 
 const keyOf = (byte: number) => ({ id: new Uint8Array(8).fill(byte), secret: new Uint8Array(32).fill(byte) })
 const placeOf = (port: number) => ({ address: '192.0.2.1', port })
@@ -72,7 +72,7 @@ describe('a link', () => {
 
   it('does not take an unknown circuit for a path without a relay', () => {
     const { near } = pair()
-    near.receive(encodeProbe(keyOf(1), { type: 'call', nonce: new Uint8Array(12) }), placeOf(61_000))
+    near.receive(encodeProbe(keyOf(1), { type: 'call', nonce: newNonce({ isToRecord: false }) }), placeOf(61_000))
     expect(near.paths.length).toBe(2)
   })
 

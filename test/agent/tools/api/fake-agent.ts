@@ -150,7 +150,7 @@ export function fakeAgent(replaced: Partial<AgentApi> = {}): AgentApi {
       return { artifact: { ...artifact, name, type, sizeBytes, own: true }, announcedTo: 0 }
     },
     unpublish: () => artifact,
-    search: () => ({ artifacts: [artifact], truncated: false }),
+    search: () => ({ artifacts: [artifact], truncated: false, images: [], imagesTruncated: false }),
     artifact: () => detail,
     history: () => ({ versions: [artifact] }),
     resolve: async () => artifact,

@@ -63,7 +63,7 @@ describe('every command', () => {
   it.each([
     [['status'], status],
     [['peers'], { peers: [peer] }],
-    [['search', 'hello'], { artifacts: [artifact], truncated: false }],
+    [['search', 'hello'], { artifacts: [artifact], truncated: false, images: [], imagesTruncated: false }],
     [
       ['show', 'hello'],
       {
@@ -239,7 +239,7 @@ describe('every command', () => {
 describe('empty states', () => {
   it('say what to do', async () => {
     expect((await ask(['peers'], { peers: () => [] })).out).toMatch(/agent invite/)
-    const nothing = { search: () => ({ artifacts: [], truncated: false }) }
+    const nothing = { search: () => ({ artifacts: [], truncated: false, images: [], imagesTruncated: false }) }
     expect((await ask(['search'], nothing)).out).toMatch(/agent publish/)
     expect((await ask(['search', 'zebra'], nothing)).out).toMatch(/Nothing found for zebra.*agent service ls/s)
     expect((await ask(['trust', 'list'], { trustedKeys: () => [] })).out).toMatch(/trust add/)
@@ -251,7 +251,12 @@ describe('search', () => {
     const asked: unknown[] = []
     const search: AgentApi['search'] = (words, limit) => {
       asked.push(words, limit)
-      return { artifacts: [{ ...artifact, name: 'x\x1b[31m', description: 'a\nb\u202e' }], truncated: true }
+      return {
+        artifacts: [{ ...artifact, name: 'x\x1b[31m', description: 'a\nb\u202e' }],
+        truncated: true,
+        images: [],
+        imagesTruncated: false,
+      }
     }
     const { out, err } = await ask(['search', 'two', 'words', '-n', '7'], { search })
     expect(asked).toEqual(['two words', 7])
@@ -260,7 +265,12 @@ describe('search', () => {
   })
 
   it('fits a narrow terminal', async () => {
-    const search = () => ({ artifacts: [{ ...artifact, description: 'long '.repeat(100) }], truncated: false })
+    const search = () => ({
+      artifacts: [{ ...artifact, description: 'long '.repeat(100) }],
+      truncated: false,
+      images: [],
+      imagesTruncated: false,
+    })
     const { out } = await ask(['search'], { search }, 60)
     expect(
       plain(out)

@@ -44,6 +44,8 @@ const many: AgentApi['search'] = () => ({
     description: 'd'.repeat(900),
   })),
   truncated: false,
+  images: [],
+  imagesTruncated: false,
 })
 
 describe('output', () => {
@@ -186,7 +188,9 @@ _agent; printf '%s\\n' "\${COMPREPLY[@]}"`,
     const artifacts = names.map((name) => ({ ...artifact, name, network: 'home' }))
     // Nor what `agent get` would not take from a stranger.
     artifacts.push({ ...artifact, name: 'hello-stranger', network: 'open', own: false })
-    await using agent = await serve({ search: () => ({ artifacts, truncated: false }) })
+    await using agent = await serve({
+      search: () => ({ artifacts, truncated: false, images: [], imagesTruncated: false }),
+    })
     expect(await offered('agent get he', agent.socket)).toEqual(['hello', 'hello-2.0'])
     expect((await offered('agent get ', agent.socket)).filter((word) => !word.startsWith('--'))).toEqual([
       'hello',

@@ -1,7 +1,6 @@
 /** A rename is a statement, so it holds on nodes that did not make it, whichever certificate the member shows. */
 import { expect, it } from 'vitest'
 import type { Membership } from '../../../../../agent/engine/credentials/membership.ts'
-import { hexOf } from '../../../../../protocols/hex.ts'
 import type { Chain } from '../../../../../protocols/membership/certificate.ts'
 import { selects } from '../../../../../protocols/membership/policy.ts'
 import { DAY, letIn, makeFounder, makeHome, NOW } from '../homes.ts'
@@ -120,16 +119,6 @@ it('leaves a renamed delegate its rights', () => {
   tell(gateNet)
   const invited = letIn({ ...gate, net: gateNet }, makeHome({ clock }), { name: 'tv' })
   expect([gateNet.self.name, invited.self.name]).toEqual(['door', 'tv'])
-})
-
-it('signs the renames of an earlier version once, except those that it had undone', () => {
-  const { root, old } = makeNetwork()
-  const { db, net, issuer, log } = root
-  for (const name of ['db', old.name])
-    db.prepare('INSERT INTO former_names VALUES (?, ?, ?, 0)').run(net.id, hexOf(old.key), name)
-  using _following = issuer.renames.follow(net, log)
-  net.rightsChanged()
-  expect(net.revocations.list().map(({ statement }) => statement.names)).toEqual([['db']])
 })
 
 it.each([true, false])('takes an invited name from a kept member that hid (it renews first: %s)', (renewsFirst) => {
