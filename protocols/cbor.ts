@@ -36,7 +36,10 @@ const [ZERO, NINE] = [0x30, 0x39]
 const [BYTES, TEXT, LIST, MAP, TAG] = [2, 3, 4, 5, 6]
 const LINK_TAG = 42
 
-/** Too many values with numeric keys among them, or a link or key that is too long. Earlier agents accept those, so an honest one may pass it on. */
+/**
+ * Too many values with numeric keys among them, or a link or key that is too long. An honest node may pass on such a
+ * record, if it stored the record before its upgrade from 0.1.0.
+ */
 export class CostlyValueError extends WireError {}
 
 /** Encodes plain data (maps, arrays, strings, bytes, integers, booleans, null, CIDs). Throws TypeError on anything else. */

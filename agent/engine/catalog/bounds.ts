@@ -8,7 +8,7 @@
  * In the open network anyone can generate keys and fill the store. Every publisher's share then shrinks, and publishers are
  * evicted in the order of a hash of their key that only this node can compute, regardless of arrival time. No key can rank well
  * on every node, and evicted publishers stay out, so each sync does not bring them back. Favoured publishers, which are members, are connected
- * or whose content this node has fetched, are never evicted, and have larger shares (shares.ts). A record that was just issued gets in once whatever its
+ * or whose content this node has fetched, are never evicted. Known ones may also keep more (publisher-limits.ts). A record that was just issued gets in once whatever its
  * rank, and the latest such publishers are not evicted, so a flood does not keep out those that come after it. Eviction is decided at once, and carried out row by row (`nextEvicted`).
  */
 import { createHash, randomBytes } from 'node:crypto'
@@ -17,7 +17,6 @@ import { MEMBER_KIND, MEMBER_NAME } from '../../../protocols/records/member.ts'
 import { PRESENCE_KIND, PRESENCE_NAME } from '../../../protocols/records/presence.ts'
 import {
   compareRank,
-  LISTING_KINDS,
   LISTINGS_MAX,
   LISTINGS_SIZE_BYTES_MAX,
   PUBLISHER_RECORDS_MAX,
@@ -28,9 +27,9 @@ import { Recent } from '../../base/recent.ts'
 import { peerIdOf } from '../credentials/keys/peer-id.ts'
 import { costOf, ROW_COST } from './cost.ts'
 import { Evicted, type Version } from './evicted.ts'
+import { PublisherLimits } from './publisher-limits.ts'
 import type { Load, RecordTables, Row, Shelf, Total } from './record-tables.ts'
 import type { RoomShare } from './shared-room.ts'
-import { Shares, type Standings } from './shares.ts'
 
 const MIB = 1024 * 1024
 /** Limits for the whole store. */
@@ -62,6 +61,13 @@ const OPTIONAL_SHARE = 1 / 8
 /** From here on, the user is warned and no optional records are added. */
 export const NEARLY_FULL = 0.8
 
+type Standings = {
+  isMember: (publisher: Uint8Array) => boolean
+  wasOfUse: (publisher: Uint8Array) => boolean
+  /** The address range of a connected publisher. */
+  rangeOf: (publisher: Uint8Array) => string | undefined
+}
+
 /** How much of a limit is used, from 0 to 1, and the same in words. */
 export type Fullness = { share: number; text: string }
 
@@ -79,7 +85,7 @@ export class Bounds {
   readonly #leaving = new Map<string, Uint8Array>()
   /** Publishers that may have more than their share. */
   readonly #overShare = new Map<string, Uint8Array>()
-  readonly #shares: Shares
+  readonly #limits: PublisherLimits
   readonly #active = new Recent<string, true>(ACTIVE_MAX, () => 1)
   readonly #evicted = new Evicted()
 
@@ -95,7 +101,7 @@ export class Bounds {
     const { isMember, wasOfUse, rangeOf } = standings
     this.isFavoured = (publisher) => isMember(publisher) || wasOfUse(publisher) || rangeOf(publisher) !== undefined
     this.isNeighbour = (publisher) => tables.holds(publisher) && rangeOf(publisher) !== undefined
-    this.#shares = new Shares(standings)
+    this.#limits = new PublisherLimits((publisher) => isMember(publisher) || wasOfUse(publisher))
   }
 
   /** Why a record would be refused even though it is the newest; `held` is the row it would replace. */
@@ -108,7 +114,7 @@ export class Bounds {
     const growth = { bytes: record.bytes.byteLength - (held?.size ?? 0), cost: costOf(record) - (held?.cost ?? 0) }
     if (this.#isClosed && !this.#isOwn(publisher) && !this.#mayGrow(shelf, cost, growth.cost)) return 'full'
     // A publisher whose share has shrunk needs room only for this record, or each would cost reading its whole excess. The sweep evicts that.
-    const limits = this.#limitsOf(publisher, shelf, this.#mayBorrow(record, now))
+    const limits = this.#limitsOf(publisher, shelf)
     const max = { ...limits, cost: Math.max(limits.cost, cost) }
     const left = { count: count + (held ? 0 : 1), bytes: bytes + growth.bytes, cost: cost + growth.cost }
     if (fits(left, max)) return undefined
@@ -143,13 +149,6 @@ export class Bounds {
     )
   }
 
-  /** Call after storing a record, before evicting its publisher's surplus. */
-  lendFor(record: SignedRecord, now: number): void {
-    if (!this.#mayBorrow(record, now)) return
-    for (const one of this.#shares.lend(record.publisher, costOf(record)))
-      if (this.#exceedsShare(one)) this.#overShare.set(hexOf(one), one)
-  }
-
   /** The publisher's next row to evict; undefined if it is within its limits. */
   surplusOf(publisher: Uint8Array, shelf: Shelf): Row | undefined {
     if (fits(this.#tables.total(publisher, shelf), this.#limitsOf(publisher, shelf))) return undefined
@@ -177,7 +176,7 @@ export class Bounds {
     const { publisher } = record
     if (this.#isFresh(record, now)) this.#active.use(hexOf(publisher), true)
     this.#leaving.delete(hexOf(publisher))
-    if (this.#tables.totalCost('general') < TOTAL_COST_MAX.general / 4) this.#shares.reset()
+    if (this.#tables.totalCost('general') < TOTAL_COST_MAX.general / 4) this.#limits.reset()
     if (this.#exceedsShare(publisher)) this.#overShare.set(hexOf(publisher), Uint8Array.from(publisher))
     if (this.#tables.publisherCount - this.#leaving.size <= PUBLISHERS_MAX) return []
     const staying = this.#tables.publishers().filter((one) => !this.isLeaving(one))
@@ -322,11 +321,11 @@ export class Bounds {
     const holdingOf = (publisher: Uint8Array) => ({ publisher, cost: this.#tables.total(publisher, 'general').cost })
     const others = this.#tables.publishers().filter((one) => !this.#isOwn(one))
     const room = TOTAL_COST_MAX.general - holdingOf(this.#own).cost
-    for (const one of this.#shares.shrink(others.map(holdingOf), room)) this.#overShare.set(hexOf(one), one)
+    for (const one of this.#limits.shrink(others.map(holdingOf), room)) this.#overShare.set(hexOf(one), one)
   }
 
   #exceedsShare(publisher: Uint8Array): boolean {
-    return this.#tables.total(publisher, 'general').cost > this.#shares.least
+    return this.#tables.total(publisher, 'general').cost > this.#limits.of(publisher)
   }
 
   /** Room for the records that this node must always be able to publish. */
@@ -343,18 +342,8 @@ export class Bounds {
     return now - record.issued < ACTIVE_MS && !this.#evicted.covers(record)
   }
 
-  #mayBorrow(record: SignedRecord, now: number): boolean {
-    return (
-      !this.#isClosed &&
-      LISTING_KINDS.includes(record.kind) &&
-      !this.#isOwn(record.publisher) &&
-      this.#isFresh(record, now)
-    )
-  }
-
-  #limitsOf(publisher: Uint8Array, shelf: Shelf, mayBorrow = false): Load {
-    if (this.#shares.areUnlimited || this.#isOwn(publisher)) return { ...LIMITS[shelf], cost: Number.POSITIVE_INFINITY }
-    return { ...LIMITS[shelf], cost: this.#shares.of(publisher, mayBorrow) }
+  #limitsOf(publisher: Uint8Array, shelf: Shelf): Load {
+    return { ...LIMITS[shelf], cost: this.#isOwn(publisher) ? Number.POSITIVE_INFINITY : this.#limits.of(publisher) }
   }
 
   /** 48 bits that no other node can predict. */

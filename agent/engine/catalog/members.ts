@@ -13,8 +13,6 @@ import { hexOf } from '../../../protocols/hex.ts'
 import {
   type Chain,
   delegatesOf,
-  isJoint,
-  isLetInBy,
   type Member,
   type RevocationCheck,
 } from '../../../protocols/membership/certificate.ts'
@@ -39,6 +37,8 @@ import { PUBLISHERS_MAX } from './bounds.ts'
 import type { Names } from './nodes.ts'
 import type { Change, Records } from './records.ts'
 
+/** Beyond this many members, only the root key's are added, so a delegate cannot hide those who can revoke it. */
+export const DELEGATED_MEMBERS_MAX = 0.9 * PUBLISHERS_MAX
 /** Sweep at least this often, since the clock may jump or the machine may sleep. A sweep is free if nothing has expired. */
 const SWEEP_MS_MAX = 4_000
 /** Certificates that expire close together are swept together. */
@@ -162,10 +162,8 @@ export class Members implements Names, Disposable {
     if (!isMemberKey(record)) return this.isMember(record.publisher)
     const member = this.#judge(record)
     if (member === undefined) return false
-    const before = this.of(record.publisher)
-    // Otherwise a delegate could make room for more by having others renew its members.
-    const keepsPlace = before !== undefined && (isJoint(before.chain) || !isJoint(member.chain))
-    return keepsPlace || this.#hasRoomFor(member)
+    const isDelegated = delegatesOf(member.chain).length > 0
+    return !isDelegated || this.isMember(record.publisher) || this.#members.size < DELEGATED_MEMBERS_MAX
   }
 
   /** Whether records of this key count. */
@@ -251,20 +249,6 @@ export class Members implements Names, Disposable {
       .values()
       .reduce((least, { notAfter }) => Math.min(least, notAfter), now + SWEEP_MS_MAX)
     this.#timer = setTimeout(() => this.sweep(), Math.max(nextEnd - now, SWEEP_MS_MIN)).unref()
-  }
-
-  /**
-   * A delegate's members may take half of the room that the others leave, whoever has renewed them, so that it cannot keep out those of the root key.
-   * Another delegate can name it in `renews`, so a member that is only its own competes only with such members.
-   */
-  #hasRoomFor({ chain }: MemberView): boolean {
-    const free = PUBLISHERS_MAX - this.#members.size
-    if (this.#members.size < free) return true
-    const isOwn = !isJoint(chain)
-    const competes = (other: Chain, delegate: Uint8Array) => isLetInBy(other, delegate) && !(isOwn && isJoint(other))
-    const countFor = (delegate: Uint8Array) =>
-      this.#members.values().reduce((count, one) => count + Number(competes(one.chain, delegate)), 0)
-    return delegatesOf(chain).every((delegate) => countFor(delegate) < free)
   }
 
   #revoked(): void {

@@ -86,8 +86,6 @@ export type RecordsOptions = {
   room?: SharedRoom | undefined
   /** Open network only: the address range of a publisher that is connected, or its peer id if it is a member. Connected publishers always get room. */
   groupOf?: (publisher: Uint8Array) => string | undefined
-  /** Open network only: the keys for which `groupOf` has an answer. */
-  connected?: () => readonly Uint8Array[]
   /** Open network only: whether the publisher is in one of this node's closed networks. */
   isMember?: (publisher: Uint8Array) => boolean
   /** Milliseconds since 1970. */
@@ -158,7 +156,6 @@ export class Records implements Disposable {
         isMember: this.isMember,
         wasOfUse: (publisher) => this.#used.has(publisher),
         rangeOf: (publisher) => options.groupOf?.(publisher),
-        connected: options.connected ?? (() => []),
       },
     })
     this.#writes = new StrangersWrites({
@@ -587,7 +584,6 @@ export class Records implements Disposable {
     this.#tables.insert(record, how.mine)
     this.#nextExpiry = Math.min(this.#nextExpiry, record.expires)
     this.#post({ publisher, kind, name, record, cause: how.cause }, changes)
-    this.#bounds.lendFor(record, this.now())
     // A record makes room for itself, at its sender's cost, so the store cannot outgrow the sweep, which evicts the rest.
     this.#evictUntil(end, () => this.#bounds.surplusOf(publisher, this.#tables.shelfOf(kind)), changes)
     for (const leaving of this.#bounds.stored(record, this.now())) this.#positions.changed(leaving)

@@ -20,11 +20,6 @@ export class ConnectedKeys {
     return this.#read().get(hexOf(key))
   }
 
-  list(): Uint8Array[] {
-    this.#read()
-    return [...this.#keys.values()].filter((key) => key !== undefined)
-  }
-
   #read(): Map<string, string> {
     if (this.#peerIds !== undefined) return this.#peerIds
     this.#keys = new Map(this.#connected().map((peerId) => [peerId, this.#keys.get(peerId) ?? publisherOf(peerId)]))

@@ -104,10 +104,7 @@ export class Network {
       const peerId = keys.peerIdOf(publisher)
       return peerId === undefined ? undefined : host.groupOf(peerId)
     }
-    const connected = () => keys.list()
-    const records = stack.use(
-      new Records(db, { network: OPEN_NETWORK, signer: key, groupOf, connected, isMember, log }),
-    )
+    const records = stack.use(new Records(db, { network: OPEN_NETWORK, signer: key, groupOf, isMember, log }))
     const nodes = stack.use(new Nodes(records, { isOpen: true }))
     const providers = stack.use(Providers.start({ dht, host, log }))
     const [id, name] = [OPEN_NETWORK_ID, OPEN_NETWORK_NAME]
