@@ -15,9 +15,6 @@ import { type Database, migrate, transaction } from '../../engine/state/database
 export const ROWS_MAX = 1_000
 /** Artifacts examined per store path: more than one stranger can publish. */
 const PATH_ROWS_MAX = 2_048
-/** Beyond that, each member gets this fraction of it, from at most this many pages of as many rows. */
-const PATH_SHARES = 32
-const PATH_PAGES_MAX = 4
 /** Signing keys reported per publisher, who may name another in each artifact. Only the first few are trusted. */
 const SIGNERS_MAX = 8
 /** Choosing among more than ROWS_MAX rows of one CID reads them all, so the choice is remembered: for this long, and for this many CIDs. */
@@ -229,30 +226,19 @@ export class ArtifactIndex {
     )
   }
 
-  /** The newest Nix artifacts that list a path prefix, in order of arrival. If members have too many, those with the most keep only a share. */
+  /** The newest Nix artifacts that list a path prefix, in order of arrival. Strangers cannot hide known publishers. */
   withPath(prefix: Uint8Array, now: number, rowsMax = PATH_ROWS_MAX): PathRow[] {
     this.#verdicts.clear()
-    const newest = this.#statement(
-      `SELECT artifact, lower(hex(publisher)) || '/' || name AS key, cid, signer FROM artifact_paths CROSS JOIN artifacts ON artifact = artifact_paths.rowid
-         WHERE artifact_paths MATCH $word AND artifact_paths.rowid < $before AND CASE WHEN instr($skipped, publisher) THEN FALSE ELSE ${this.#isFound} END
-         ORDER BY artifact_paths.rowid DESC LIMIT $rowsMax`,
-    )
-    const values = { word: this.#pathWords(prefix), now, rowsMax, before: Number.MAX_SAFE_INTEGER }
-    const share = Math.ceil(rowsMax / PATH_SHARES)
-    const kept = new Map<string, (PathRow & { artifact: number })[]>()
-    for (let page = 0; page < PATH_PAGES_MAX; page++) {
-      const skipped = Buffer.from([...kept].flatMap(([hex, own]) => (own.length >= share ? hex : [])).join(''), 'hex')
-      const rows = newest.all({ ...values, skipped }) as (PathRow & { artifact: number })[]
-      if (page === 0 && rows.length < rowsMax) return rows.reverse()
-      // Skipping rows takes time too, and strangers have any number of keys.
-      if (this.#mayPublish === undefined)
-        return [...this.#knownWithPath({ ...values, before: rows.at(-1)?.artifact ?? 0 }), ...rows.reverse()]
-      for (const [hex, own] of Map.groupBy(rows, ({ key }) => key.slice(0, key.indexOf('/'))))
-        kept.set(hex, [...(kept.get(hex) ?? []), ...own].slice(0, share))
-      if (rows.length < rowsMax) break
-      values.before = rows.at(-1)?.artifact ?? 0
-    }
-    return [...kept.values()].flat().sort((a, b) => a.artifact - b.artifact)
+    const values = { word: this.#pathWords(prefix), now, rowsMax }
+    const rows = this.#statement(
+      `SELECT artifact, lower(hex(publisher)) || '/' || name AS key, cid, signer
+         FROM artifact_paths CROSS JOIN artifacts ON artifact = artifact_paths.rowid
+         WHERE artifact_paths MATCH $word AND ${this.#isFound} ORDER BY artifact_paths.rowid DESC LIMIT $rowsMax`,
+    ).all(values) as (PathRow & { artifact: number })[]
+    rows.reverse()
+    const isOpen = this.#mayPublish === undefined
+    if (!isOpen || rows.length < rowsMax) return rows
+    return [...this.#knownWithPath({ ...values, before: rows[0]?.artifact ?? 0 }), ...rows]
   }
 
   /** Up to SIGNERS_MAX signing keys of each publisher of Nix artifacts. It jumps through an index, since one publisher can have 300,000 rows. */

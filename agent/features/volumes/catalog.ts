@@ -12,7 +12,7 @@ import type { SignedRecord } from '../../../protocols/records/record.ts'
 import { LEASE_MS_MAX } from '../../../protocols/records/record.ts'
 import { safeParseAs } from '../../../protocols/schema.ts'
 import type { News } from '../../../protocols/volume/exchange.ts'
-import { History } from '../../../protocols/volume/history.ts'
+import { compareWriters, History } from '../../../protocols/volume/history.ts'
 import { type Claim, type Claims, Evidence, isProven, proofOf, type Signers } from '../../../protocols/volume/proof.ts'
 import {
   bodyOf,
@@ -29,8 +29,13 @@ import { AgentError } from '../../base/error.ts'
 import { peerIdOf, publisherOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import { isDiskFull } from '../../engine/state/disk.ts'
-import { chosenEntries, ENTRIES_MAX } from './chosen-entries.ts'
 import type { Inventory } from './inventory.ts'
+
+/**
+ * Records that are read for one volume: this many of users, and as many of those that only hold. An honest volume has a
+ * writer, eight copies and a few former ones. A record that is left out is like one that has not arrived yet.
+ */
+export const ENTRIES_MAX = 32
 
 export type Holder = Entry & { peerId: string; mayUse: boolean }
 
@@ -39,7 +44,7 @@ export type Volume = Pick<Entry, 'sizeBytes' | 'copies'> & {
   key: string
   name: string
   history: History
-  /** This node's included. If there are too many, only those of `chosenEntries`. */
+  /** This node's included. At most ENTRIES_MAX of users, and as many of others. */
   entries: readonly Holder[]
   /** Whether records were left out of `entries`. Then they cannot show that nobody has something. */
   hides: { users: boolean; any: boolean }
@@ -104,10 +109,9 @@ export class VolumeCatalog implements Disposable {
     }
     this.#stack.defer(membership.onChange(reconsider))
     this.#stack.defer(members.onChange(reconsider))
-    // A member that withholds its record counts only while it is connected, and in a crowded volume a connected one comes first.
+    // A member that withholds its member record counts only while it is connected.
     const reconsiderOf = (peerId: string) => {
-      for (const key of this.#keysOf.get(peerId) ?? [])
-        if (members.get(peerId) === undefined || (this.#said.get(key)?.size ?? 0) > ENTRIES_MAX) this.#changed(key)
+      if (members.get(peerId) === undefined) for (const key of this.#keysOf.get(peerId) ?? []) this.#changed(key)
     }
     this.#stack.defer(scope.onPeer(reconsiderOf))
     this.#stack.defer(scope.onPeerGone(reconsiderOf))
@@ -284,13 +288,21 @@ export class VolumeCatalog implements Disposable {
     for (const listener of this.#listeners) listener(key)
   }
 
+  /** This node comes first, then the writers that it knows, the latest first. The rest keep their order of arrival. */
+  #capped<One extends { peerId: string }>(key: string, all: readonly One[]): readonly One[] {
+    if (all.length <= ENTRIES_MAX) return all
+    const writers = this.own(key)?.writers.toSorted(compareWriters) ?? []
+    const known = [...writers.map(({ node }) => node), this.#network.self]
+    return all.toSorted((a, b) => known.lastIndexOf(b.peerId) - known.lastIndexOf(a.peerId)).slice(0, ENTRIES_MAX)
+  }
+
   #assemble(key: string): Volume | undefined {
     const { use = [], hold = [] } = Object.groupBy(
       this.told(key).map(([peerId, entry]) => ({ peerId, entry })),
       ({ peerId }) => (this.allows(peerId, 'use', key) ? 'use' : this.allows(peerId, 'hold', key) ? 'hold' : 'none'),
     )
     const chosenOf = (all: typeof use) =>
-      chosenEntries(all, this.own(key), this.#network)
+      this.#capped(key, all)
         .map(({ peerId, entry }) => ({ ...entry, peerId }))
         .sort((a, b) => (a.peerId < b.peerId ? -1 : 1))
     const users = chosenOf(use).map((one) => ({ ...one, mayUse: true }))

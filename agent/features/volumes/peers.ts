@@ -11,11 +11,13 @@ import {
 } from '../../../protocols/volume/exchange.ts'
 import { withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
+import { SlotsByPeer } from '../../base/slots.ts'
 import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import { errorFrom } from '../../engine/networks/member-named.ts'
 import type { Volume, VolumeCatalog } from './catalog.ts'
-import { MemberSlots } from './member-slots.ts'
 
+/** Each is a process of the root helper. Those from a source that has gone silent must leave room for the others. */
+const PULLS_MAX = { each: 4, all: 32 }
 /** Includes dialling through a relay. */
 const OPEN_MS_MAX = 15_000
 /** A dead connection is noticed within five seconds. */
@@ -47,7 +49,7 @@ export type Conversation = Disposable & {
 }
 
 export class Peers {
-  readonly pulls = new MemberSlots()
+  readonly pulls = new SlotsByPeer(PULLS_MAX.each, PULLS_MAX.all)
   readonly #network: ClosedNetwork
   readonly #catalog: VolumeCatalog
 

@@ -21,14 +21,16 @@ import {
 import { nameOf } from '../../../protocols/volume/volume.ts'
 import { untilAborted, withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
+import { Slots } from '../../base/slots.ts'
 import type { Audit } from '../../engine/credentials/audit/audit.ts'
 import { allowHint } from '../../engine/credentials/missing-right.ts'
 import type { Gate } from '../../engine/mesh/admission/gate.ts'
 import { refusalOf } from './askers.ts'
-import { MemberSlots } from './member-slots.ts'
 import { push, SILENCE_MS_MAX } from './transfer.ts'
 import type { Volumes } from './volumes.ts'
 
+/** Each is a process of the root helper. */
+const SENDS_MAX = 32
 /** For the request to arrive, and for the asker to take the last reply. */
 const FRAME_MS_MAX = 30_000
 const AUDITED = new Set<VolumeRequest['op']>(['hold', 'attach', 'set', 'restore', 'release', 'remove'])
@@ -41,7 +43,7 @@ type Exchange = { peerId: string; key: string; write: (frame: Uint8Array) => Pro
 export class VolumeServer implements AsyncDisposable {
   readonly #deps: VolumeServerDeps
   readonly #running = new Set<AbortController>()
-  readonly #sends = new MemberSlots()
+  readonly #sends = new Slots(SENDS_MAX)
 
   private constructor(deps: VolumeServerDeps) {
     this.#deps = deps
@@ -146,7 +148,7 @@ export class VolumeServer implements AsyncDisposable {
   }
 
   async #send(request: Pull, { peerId, key, write, abort }: Exchange): Promise<Outcome> {
-    using _slot = await this.#sends.take(peerId, abort.signal)
+    using _slot = { [Symbol.dispose]: await this.#sends.take(abort.signal) }
     const { replica } = this.#deps.volumes.keptOf(key)
     await replica.open()
     const increment = replica.offer(peerId, request)

@@ -26,7 +26,7 @@ export async function pull(
   request: Pull,
   take: (increment: Increment, stream: AsyncIterable<Uint8Array>) => Promise<void>,
 ): Promise<void> {
-  using _slot = await source.peers.pulls.take(source.peerId, source.signal)
+  using _slot = { [Symbol.dispose]: await source.peers.pulls.take(source.peerId, source.signal) }
   const over = new AbortController()
   const silence = setTimeout(() => over.abort(new Error('it sent nothing for too long')), SILENCE_MS_MAX)
   const signal = AbortSignal.any([source.signal, over.signal])

@@ -11,10 +11,8 @@ import { CIRCUIT_PORTS, VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { CIRCUIT_LEASE_MS, type VpnRequest } from '../../../protocols/vpn/exchange.ts'
 import { untilAborted, withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
-import { largestGroup } from '../../base/largest-group.ts'
 import { sendTo } from '../../base/udp.ts'
 import { peerIdOf, publisherOf } from '../../engine/credentials/keys/peer-id.ts'
-import { overShare, yielding } from '../../engine/mesh/limits/yielding.ts'
 import { isTag, sendTag } from '../../engine/mesh/nat/punch-sockets.ts'
 import { openSocket } from '../../engine/mesh/nat/stun-client.ts'
 import type { TunnelStream } from '../../engine/tunnels/tunnel-stream.ts'
@@ -59,8 +57,8 @@ export class Circuits {
   readonly #deps: CircuitsDeps
   /** By `keyOf`. */
   readonly #relayed: Map<string, Relayed>
-  /** The network and the neighbour that has asked, for each circuit that is being built. */
-  readonly #building = new Set<{ network: string; group: string }>()
+  /** The neighbour that has asked, for each circuit that is being built. */
+  readonly #building = new Set<{ from: string }>()
   /** Of the circuits that this node is the source of. */
   readonly #renewedMs = new WeakMap<Path, number>()
   #failures: { relays: string[]; atMs: number }[] = []
@@ -144,9 +142,9 @@ export class Circuits {
       return writeReply(stream)
     }
     if (!this.#mayRelay(circuit)) return writeReply(stream, { error: 'denied' })
-    if (!this.#makeRoom(from, circuit)) return writeReply(stream, { error: 'busy' })
+    if (!this.#hasRoom(from, circuit)) return writeReply(stream, { error: 'busy' })
     using stack = new DisposableStack()
-    const building = { network: circuit.network, group: from }
+    const building = { from }
     this.#building.add(building)
     stack.defer(() => void this.#building.delete(building))
     const near = stack.adopt(await this.#freeSocket(), (socket) => socket.close())
@@ -267,23 +265,13 @@ export class Circuits {
     })
   }
 
-  /** When it is full, a network with more circuits gives one up, or else a neighbour with more in the same network. */
-  #makeRoom(from: string, circuit: Circuit): boolean {
-    const others = [...this.#relayed].flatMap(([key, { network, route, untilMs }]) => {
-      const group = route[route.indexOf(this.#deps.self) - 1] as string
-      return key === keyOf(circuit) ? [] : [{ key, network, group, activeMs: untilMs }]
-    })
-    const all = [...this.#building.values().map((one) => ({ ...one, key: undefined, activeMs: 0 })), ...others]
-    const own = all.filter(({ group }) => group === from).length
-    if (own >= CIRCUITS_PER_MEMBER_MAX) return false
-    if (all.length < CIRCUITS_MAX) return true
-    const neighbours = all.filter(({ network }) => network === circuit.network)
-    const greediest = largestGroup(Map.groupBy(neighbours, ({ group }) => group))
-    const isBuilt = ({ key }: { key: string | undefined }) => key !== undefined
-    const leaving =
-      yielding(overShare(all, circuit.network).filter(isBuilt), from) ??
-      (greediest.length > own + 1 ? greediest.find(isBuilt) : undefined)
-    return leaving?.key !== undefined && this.#relayed.delete(leaving.key)
+  /** A circuit that is being renewed does not count against itself. */
+  #hasRoom(from: string, circuit: Circuit): boolean {
+    const askers = [...this.#relayed].flatMap(([key, { route }]) =>
+      key === keyOf(circuit) ? [] : [route[route.indexOf(this.#deps.self) - 1]],
+    )
+    const all = [...this.#building.values().map((one) => one.from), ...askers]
+    return all.length < CIRCUITS_MAX && all.filter((one) => one === from).length < CIRCUITS_PER_MEMBER_MAX
   }
 
   async #freeSocket(): Promise<Socket> {

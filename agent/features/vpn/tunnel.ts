@@ -12,7 +12,7 @@ import { AgentError, reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
 import { Turns } from '../../base/turns.ts'
 import type { NodeKey } from '../../engine/credentials/keys/node-key.ts'
-import { delegateShareOf, inTurns } from '../../engine/mesh/limits/yielding.ts'
+import { inTurns } from '../../engine/mesh/limits/yielding.ts'
 import type { StunClient } from '../../engine/mesh/nat/stun-client.ts'
 import type { TunnelStream } from '../../engine/tunnels/tunnel-stream.ts'
 import { allows } from '../../system/helpers/vpn/allowed.ts'
@@ -310,12 +310,11 @@ export class Tunnel implements AsyncDisposable {
     return this.peers.get(peerId)?.key === Buffer.from(key).toString('base64')
   }
 
-  #candidateOf({ network }: Site, { member: { peerId, chain } }: Device): Candidate {
+  #candidateOf({ network }: Site, { member: { peerId } }: Device): Candidate {
     const peer = this.peers.get(peerId)
-    const candidate = { peerId, network: network.id, delegate: delegateShareOf(chain) }
-    if (peerId === this.#deps.settings.choices.exit?.peerId) return { ...candidate, use: 'exit' }
-    if (peer?.link.isBusy || network.memberOf(peerId) !== undefined) return { ...candidate, use: 'connected' }
-    return { ...candidate, use: peer ? 'placed' : 'none' }
+    if (peerId === this.#deps.settings.choices.exit?.peerId) return { peerId, use: 'exit' }
+    if (peer?.link.isBusy || network.memberOf(peerId) !== undefined) return { peerId, use: 'connected' }
+    return { peerId, use: peer ? 'placed' : 'none' }
   }
 
   /** Gives each chosen device a `Peer`, and drops the others. */
@@ -419,12 +418,7 @@ export class Tunnel implements AsyncDisposable {
       networks: Object.keys(choices.networks),
       ...plan,
       peers: plan.peers.map((peer) => ({ ...peer, meshPort: meshPorts.get(peer.key) })),
-      holes: inTurns(
-        [...this.peers.values()].filter(({ hole }) => hole !== undefined),
-        ({ site }) => site.network.id,
-      )
-        .flatMap(({ one }) => one.hole ?? [])
-        .slice(0, HOLES_MAX),
+      holes: [...this.peers.values()].flatMap(({ hole }) => hole ?? []).slice(0, HOLES_MAX),
       ...(this.#toldSources && { sources: this.#toldSources }),
       circuits: this.#circuits.relayed().map(({ sides }) => sides),
     }

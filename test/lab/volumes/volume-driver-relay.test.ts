@@ -1,9 +1,7 @@
 /** The root helper between Podman and an agent that has been taken over. */
 import { once } from 'node:events'
-import { chmodSync, chownSync, mkdirSync, renameSync, symlinkSync } from 'node:fs'
+import { chownSync, mkdirSync, renameSync, symlinkSync } from 'node:fs'
 import { createServer, type IncomingMessage, request } from 'node:http'
-import { connect } from 'node:net'
-import { dirname } from 'node:path'
 import { json } from 'node:stream/consumers'
 import { expect, it } from 'vitest'
 import { USER_HEADER } from '../../../agent/linux/sockets/socket-peer.ts'
@@ -96,24 +94,12 @@ it(
   },
 )
 
-it('serves one user while another uses up connections and missed unmounts', needs('btrfs'), async () => {
+it('remembers a limited number of unmounts that the agent has missed', needs('btrfs'), async () => {
   await using helper = await startHelper()
-  chmodSync(dirname(helper.driverSocket), 0o755)
-  chmodSync(helper.driverSocket, 0o666)
-  const connectAs = (uid: number) => {
-    process.seteuid?.(uid)
-    const socket = connect(helper.driverSocket).on('error', () => undefined)
-    process.seteuid?.(0)
-    return socket
-  }
-  const unmount = async (uid: number, Name: string) => {
-    const outgoing = request({ createConnection: () => connectAs(uid), method: 'POST', path: '/VolumeDriver.Unmount' })
+  const unmount = async (Name: string) => {
+    const outgoing = request({ socketPath: helper.driverSocket, method: 'POST', path: '/VolumeDriver.Unmount' })
     return json(((await once(outgoing.end(JSON.stringify({ Name })), 'response')) as [IncomingMessage])[0])
   }
-  for (let nth = 0; nth < 1_024; nth++) await unmount(NOBODY, `v${nth}`)
-  expect(await unmount(NOBODY, 'more')).toHaveProperty('Err')
-  const idle = Array.from({ length: 100 }, () => connectAs(NOBODY).resume())
-  await expect.poll(() => idle.filter(({ destroyed }) => !destroyed).length, { timeout: 30_000 }).toBeLessThan(65)
-  expect(await unmount(0, 'db')).toEqual({})
-  for (const socket of idle) socket.destroy()
+  for (let nth = 0; nth < 1_024; nth++) expect(await unmount(`v${nth}`)).toEqual({})
+  expect(await unmount('more')).toHaveProperty('Err')
 })

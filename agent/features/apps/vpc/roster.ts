@@ -1,6 +1,6 @@
 /**
- * What this node's `vpc` records say about its apps. Members choose the names, so this keeps each record valid and within its size, and all of
- * them within a quarter of the node's room for records. One asker gets half of each. Apps that came first keep their place.
+ * What this node's `vpc` records say about its apps. Members choose the names, so this keeps each record valid and
+ * within its size, and all of them within a quarter of the node's room for records. Apps that came first keep their place.
  */
 import { ITEMS_MAX } from '../../../../protocols/run/app.ts'
 import { INSTANCES_PER_NODE_MAX } from '../../../../protocols/run/instance.ts'
@@ -20,7 +20,6 @@ export type Tenant = {
   vpc: string
   name: string
   aliases: readonly string[]
-  askedBy: string
   address?: { slot: number; number: number } | undefined
 }
 
@@ -30,45 +29,37 @@ export class Roster {
   readonly #taken = new Map<string, number>()
   /** Replicas take room once. The two versions of an app that is being updated both do, since either may stay. */
   readonly #counted = new Set<string>()
-  /** By asker. */
-  readonly #vpcsOf = new Map<string, Set<string>>()
 
   /** Lists an instance, without its aliases if only those do not fit. Returns why something is left out. */
   add(tenant: Tenant): string | undefined {
-    // An app that an earlier version stored may have any aliases.
+    // A stored app has not passed today's checks, and one invalid alias would void the whole record.
     const aliases = tenant.aliases.filter((one) => ALIAS_PATTERN.test(one)).slice(0, ITEMS_MAX)
     const fault = this.#list(tenant, aliases)
     if (fault !== undefined) this.#list(tenant, [])
     return fault
   }
 
-  #list({ vpc, name, askedBy, address }: Tenant, aliases: string[]): string | undefined {
+  #list({ vpc, name, address }: Tenant, aliases: string[]): string | undefined {
     const apps = this.hosted.get(vpc) ?? []
     const others = apps.filter((one) => one.name !== name)
     if (apps.length === 0 && this.hosted.size >= VPCS_MAX)
       return `a machine hosts at most ${VPCS_MAX} VPCs in a network`
-    const own = this.#vpcsOf.get(askedBy) ?? new Set()
-    if (!own.has(vpc) && own.size >= VPCS_MAX / 2)
-      return `one member’s apps may be in at most ${VPCS_MAX / 2} VPCs on a machine`
     if (others.length >= INSTANCES_PER_NODE_MAX) return `the VPC ${vpc} has ${others.length} apps on the machine`
-    const key = [askedBy, vpc, name, ...aliases].join(' ')
+    const key = [vpc, name, ...aliases].join(' ')
     const sizeBytes = aliases.reduce((sum, one) => sum + one.length + ALIAS_BYTES, name.length + ENTRY_BYTES)
-    const fault = this.#counted.has(key) ? undefined : this.#take(vpc, askedBy, sizeBytes)
+    const fault = this.#counted.has(key) ? undefined : this.#take(vpc, sizeBytes)
     if (fault !== undefined) return fault
     this.#counted.add(key)
-    this.#vpcsOf.set(askedBy, own.add(vpc))
     const earlier = apps.find((one) => one.name === name)?.addresses ?? []
     const addresses = [...earlier, ...(address ? [address] : [])].slice(0, INSTANCES_PER_NODE_MAX)
     this.hosted.set(vpc, [...others, { name, aliases, ...(addresses.length > 0 && { addresses }) }])
     return undefined
   }
 
-  #take(vpc: string, asker: string, sizeBytes: number): string | undefined {
+  #take(vpc: string, sizeBytes: number): string | undefined {
     const limits = [
-      { key: `${asker} ${vpc}`, max: VPC_BYTES_MAX / 2, of: `one member’s apps in the VPC ${vpc}` },
-      { key: `* ${vpc}`, max: VPC_BYTES_MAX, of: `the apps in the VPC ${vpc}` },
-      { key: `${asker} *`, max: TOTAL_BYTES_MAX / 2, of: 'one member’s apps in VPCs' },
-      { key: '* *', max: TOTAL_BYTES_MAX, of: 'the apps in VPCs' },
+      { key: vpc, max: VPC_BYTES_MAX, of: `the apps in the VPC ${vpc}` },
+      { key: '*', max: TOTAL_BYTES_MAX, of: 'the apps in VPCs' },
     ].map((limit) => ({ ...limit, wanted: (this.#taken.get(limit.key) ?? 0) + sizeBytes }))
     const full = limits.find(({ wanted, max }) => wanted > max)
     if (full) return `the names and aliases of ${full.of} may take at most ${full.max / 1024} KiB on a machine`

@@ -247,12 +247,6 @@ export function resolvers(): string[] {
   return Array.from(text.matchAll(/^nameserver[ \t]+([\d.]+)/gm), ([, address]) => `${address}/32`)
 }
 
-/** How many of the automatic ranges a VPC takes. One that lies elsewhere counts as one too. */
-export function weightOf(range: Range | undefined): number {
-  const all = { first: AUTOMATIC.first, prefix: AUTOMATIC.prefix - Math.log2(AUTOMATIC.count) }
-  return range && overlaps(range, all) ? Math.ceil(sizeOf(range) / sizeOf(AUTOMATIC)) : 1
-}
-
 /** Members can reserve all ranges, so that is only a preference. */
 function automaticRange(used: readonly string[], reserved: readonly string[]): Range {
   for (const avoided of [[...used, ...reserved], used])

@@ -9,11 +9,9 @@
 import type { Socket } from 'node:net'
 import { type App, ITEMS_MAX } from '../../../../protocols/run/app.ts'
 import { instanceId } from '../../../../protocols/run/instance.ts'
-import { rangeIn } from '../../../../protocols/vpc/range.ts'
 import { ALIAS_PATTERN } from '../../../../protocols/vpc/vpc.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import { isReservedHost, LOOPBACK_HOSTS } from '../../../base/reserved-names.ts'
-import { peerIdOf } from '../../../engine/credentials/keys/peer-id.ts'
 import type { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
 import type { Warning } from '../../../tools/api/schemas.ts'
 import type { Directory } from '../directory.ts'
@@ -38,7 +36,6 @@ import {
   resolvers,
   Subnet,
   type SubnetShape,
-  weightOf,
 } from './subnet.ts'
 import { type Way, waysOf } from './ways.ts'
 
@@ -52,8 +49,6 @@ const DOCKER_DNS = '127.0.0.11'
 const NOT_MODIFIED = 304
 /** Members choose how many names and addresses there are, and a hosts file has a line for each pair. */
 const ADDRESSES_PER_NAME_MAX = 8
-/** A quarter of the automatic ranges. A member's apps with `--use` can take another half. */
-const RANGES_PER_ASKER_MAX = 128
 const ROOM_ADVICE = 'Use fewer or shorter aliases, or remove apps with `agent rm`.'
 
 export type SubnetsDeps = AddressesDeps & {
@@ -114,10 +109,8 @@ export class Subnets implements Supply, AsyncDisposable {
     await Promise.allSettled(this.#inside.values().map(async (one) => (await one).close()))
   }
 
-  check: NonNullable<Supply['check']> = ({ name, app, asker }) => {
+  check: NonNullable<Supply['check']> = ({ name, app }) => {
     const { vpcs = [], hostname = '' } = app
-    const askedBy = peerIdOf(asker.member.key)
-    this.#expectShare(askedBy, vpcs)
     const invalid = vpcs
       .flatMap(({ aliases = [] }) => [name, ...aliases])
       .find((one) => !ALIAS_PATTERN.test(one.toLowerCase()) || LOOPBACK_HOSTS.has(one.toLowerCase()))
@@ -130,7 +123,7 @@ export class Subnets implements Supply, AsyncDisposable {
       throw new AgentError('usage', `the name ${reserved} is reserved, so an app in a VPC cannot have it`, {
         next: 'Choose another alias or hostname.',
       })
-    if (vpcs.length > 0) this.#expectListed({ name, app, askedBy })
+    if (vpcs.length > 0) this.#expectListed({ name, app })
   }
 
   prepare: NonNullable<Supply['prepare']> = async (instance, spec) => {
@@ -283,7 +276,7 @@ export class Subnets implements Supply, AsyncDisposable {
   #seatsOf({ name, container, app: { vpcs = [], uses = [] } }: Pick<Supplied, 'name' | 'container' | 'app'>): Seat[] {
     const seats = [...Map.groupBy(vpcs, (one) => one.name)].map(([vpc, all]) => {
       const aliases = all.flatMap((one) => one.aliases ?? []).map((one) => one.toLowerCase())
-      // An app that an earlier version stored has not passed `check`.
+      // A stored app has not passed `check` with today's reserved names.
       const free = aliases.filter((one) => !this.#isReserved(one))
       return { subnet: this.#nameOf(vpc), vpc, aliases: [...new Set([name, ...free])] }
     })
@@ -291,33 +284,15 @@ export class Subnets implements Supply, AsyncDisposable {
   }
 
   /** @throws {AgentError} unless this node's records have room for the app beside the others */
-  #expectListed({ name, app, askedBy }: Pick<Supplied, 'name' | 'app' | 'askedBy'>): void {
+  #expectListed({ name, app }: Pick<Supplied, 'name' | 'app'>): void {
     const { roster } = this.#roster()
     for (const { vpc, aliases: names } of this.#seatsOf({ name, app, container: '' })) {
       if (vpc === undefined) continue
       const aliases = names.slice(1)
       if (aliases.length > ITEMS_MAX) throw new AgentError('usage', `an app has at most ${ITEMS_MAX} aliases in a VPC`)
-      const fault = roster.add({ vpc, name, aliases, askedBy })
+      const fault = roster.add({ vpc, name, aliases })
       if (fault !== undefined) throw new AgentError('limit', fault, { next: ROOM_ADVICE })
     }
-  }
-
-  /** @throws {AgentError} `limit` */
-  #expectShare(asker: string, wanted: readonly { name: string }[]): void {
-    if (wanted.length === 0) return
-    const { instances, catalog, network } = this.#deps
-    const held = instances().flatMap(({ askedBy, app }) => (askedBy === asker ? (app.vpcs ?? []) : []))
-    const weights = [...new Set([...held, ...wanted].map(({ name }) => name))].map((vpc) =>
-      weightOf(this.#subnets.get(this.#nameOf(vpc))?.range ?? rangeIn(catalog.definitionOf(vpc)?.cidr ?? '')),
-    )
-    if (weights.reduce((sum, one) => sum + one, 0) <= RANGES_PER_ASKER_MAX) return
-    throw new AgentError(
-      'limit',
-      `the VPCs of ${network.nameOf(asker)}’s apps would take more than ${RANGES_PER_ASKER_MAX} of the machine’s ranges`,
-      {
-        next: 'Remove some of those apps. A VPC counts once for each /23 that it has in 10.212.0.0/14, so choose another --cidr for a wide one.',
-      },
-    )
   }
 
   #isReserved(host: string): boolean {
@@ -359,8 +334,6 @@ export class Subnets implements Supply, AsyncDisposable {
       if (!instances().some(({ container }) => container === instance.container))
         throw new AgentError('not-found', `${instance.name} was removed`)
       if (this.#subnets.has(name)) await this.#remove(name)
-      // Again, since other apps may have come, or the definition have changed.
-      if (mustFit) this.#expectShare(instance.askedBy, vpcs)
       const reserved = catalog.names().flatMap((one) => catalog.definitionOf(one)?.cidr ?? [])
       return adopt(await createNetwork(this.#deps, name, shape, reserved))
     })
@@ -536,12 +509,12 @@ export class Subnets implements Supply, AsyncDisposable {
     const roster = new Roster()
     const unlisted = new Map<string, string>()
     for (const instance of this.#deps.instances()) {
-      const { name, slot, container, askedBy } = instance
+      const { name, slot, container } = instance
       for (const { vpc, aliases } of this.#seatsOf(instance)) {
         if (vpc === undefined) continue
         const number = this.#inVpn.numberOf(container, vpc)
         const address = number === undefined ? undefined : { slot, number }
-        const fault = roster.add({ vpc, name, aliases: aliases.slice(1), askedBy, address })
+        const fault = roster.add({ vpc, name, aliases: aliases.slice(1), address })
         if (fault !== undefined) unlisted.set(container, fault)
       }
     }

@@ -16,7 +16,6 @@ import { AgentError, reasonOf } from '../../../base/error.ts'
 import { Turns } from '../../../base/turns.ts'
 import { O_PATH } from '../../../linux/files/exact-path.ts'
 import { peerOf, USER_HEADER } from '../../../linux/sockets/socket-peer.ts'
-import { accountOf } from '../../../tools/http/accounts.ts'
 import { isMounted } from './image.ts'
 import type { KnownVolumes } from './known-volumes.ts'
 
@@ -27,11 +26,11 @@ const REQUEST_BYTES_MAX = 16 * 1024
 /** Ample for a volume's status. */
 const REPLY_BYTES_MAX = 256 * 1024
 const TEXT_CHARACTERS_MAX = 1_000
-/** Each Podman command opens one. A user's calls have the same limit, since one can outlast its connection. */
-const CONNECTIONS_MAX = { user: 64, all: 512 }
+/** Each Podman command opens one. Calls have the same limit, since one can outlast its connection. */
+const CONNECTIONS_MAX = 512
 const REQUEST_MS_MAX = 10_000
 const ANSWER_MS_MAX = 300_000
-/** An `Unmount` that the agent has missed is repeated until it arrives. The limit is for each user. */
+/** An `Unmount` that the agent has missed is repeated until it arrives. */
 const MISSED = { everyMs: 1_000, answerMsMax: 3_000, max: 1_024 }
 const CONTENT_TYPE = 'application/vnd.docker.plugins.v1.2+json'
 
@@ -59,9 +58,7 @@ export function createDriverRelay(agentSocket: string, mounts: string, known: Kn
       .then((reply) => response.setHeader('content-type', CONTENT_TYPE).end(JSON.stringify(reply)))
       .finally(() => busy.delete(socket))
   })
-  server.maxConnections = CONNECTIONS_MAX.all
-  const accounts = new Map<Socket, number>()
-  server.on('connection', (socket) => void countByUser(socket, accounts).catch(() => socket.destroy()))
+  server.maxConnections = CONNECTIONS_MAX
   server.timeout = ANSWER_MS_MAX
   return server
 }
@@ -75,7 +72,7 @@ class Relay {
   readonly #telling = new Turns()
   /** The pass that has not begun yet. */
   #nextTelling: Promise<void> | undefined
-  readonly #calls = new Set<{ account: number }>()
+  #calls = 0
   #timer: NodeJS.Timeout | undefined
 
   constructor(agentSocket: string, mounts: string, known: KnownVolumes) {
@@ -86,11 +83,9 @@ class Relay {
 
   async answer(incoming: IncomingMessage, signal: AbortSignal): Promise<object> {
     const { uid } = await peerOf(incoming.socket)
-    const call = { account: accountOf(uid) }
-    if ([...this.#calls].filter(({ account }) => account === call.account).length >= CONNECTIONS_MAX.user)
-      throw new AgentError('limit', 'this user has too many calls to the volume driver under way')
-    this.#calls.add(call)
-    return await this.#answer(incoming, String(uid), signal).finally(() => this.#calls.delete(call))
+    if (this.#calls >= CONNECTIONS_MAX) throw new AgentError('limit', 'the volume driver has too many calls under way')
+    this.#calls++
+    return await this.#answer(incoming, String(uid), signal).finally(() => this.#calls--)
   }
 
   async #answer(incoming: IncomingMessage, uid: string, signal: AbortSignal): Promise<object> {
@@ -141,8 +136,7 @@ class Relay {
   }
 
   async #unmount(use: Use): Promise<object> {
-    const own = [...this.#missed.values()].filter(({ uid }) => accountOf(Number(uid)) === accountOf(Number(use.uid)))
-    if (own.length >= MISSED.max) notRunning(undefined)
+    if (this.#missed.size >= MISSED.max) notRunning(undefined)
     this.#missed.set(keyOf(use), use)
     await this.#tellMissed()
     return {}
@@ -180,15 +174,6 @@ class Relay {
     if (reply.statusCode !== 200) throw new AgentError('usage', textOf(fields.Err))
     return fields
   }
-}
-
-/** Closes a connection beyond its user's share. */
-async function countByUser(socket: Socket, accounts: Map<Socket, number>): Promise<void> {
-  const account = accountOf((await peerOf(socket)).uid)
-  const own = [...accounts.values()].filter((one) => one === account)
-  if (socket.destroyed || own.length >= CONNECTIONS_MAX.user) return void socket.destroy()
-  accounts.set(socket, account)
-  socket.once('close', () => accounts.delete(socket))
 }
 
 function keyOf({ uid, Name }: Use): string {

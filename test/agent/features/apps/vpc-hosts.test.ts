@@ -81,34 +81,6 @@ it('goes through the members of a VPC once for a whole listing, also if none has
   expect(allows).not.toHaveBeenCalled()
 })
 
-it('gives the VPCs of one member’s apps a quarter of the automatic ranges', async () => {
-  const onChange = () => () => undefined
-  const held = Array.from({ length: 128 }, (_, at) => ({ name: `vpc${at}` }))
-  await using subnets = new Subnets({
-    network: { name: 'home', nameOf: () => 'thief' },
-    instances: () => [{ name: 'old', askedBy: peerIdOf(keyOf('thief')), app: { vpcs: held } }],
-    catalog: { onChange, definitionOf: (name: string) => (name === 'wide' ? { cidr: '10.213.0.0/16' } : undefined) },
-    directory: { onChange },
-    files: { read: vi.fn() },
-    vpn: { isUp: () => false, want: vi.fn(), forget: vi.fn() },
-  } as unknown as SubnetsDeps)
-  const check =
-    (asker: Name, ...names: string[]) =>
-    () =>
-      subnets.check(
-        {
-          name: 'app',
-          app: { vpcs: names.map((name) => ({ name })) },
-          asker: { member: { key: keyOf(asker) } },
-        } as never,
-        AbortSignal.abort(),
-      )
-  expect(check('thief', 'vpc0')).not.toThrow()
-  expect(check('thief', 'new')).toThrow('thief’s apps would take more than 128')
-  expect(check('other', 'wide')).not.toThrow()
-  expect(check('other', 'wide', 'new')).toThrow('more than 128')
-})
-
 it('takes a reserved alias from an app that an earlier version stored', async () => {
   const app = { vpcs: [{ name: 'lab', aliases: ['Metadata.Google.Internal', 'db'] }] }
   const [announce, onChange] = [vi.fn(), () => () => undefined]

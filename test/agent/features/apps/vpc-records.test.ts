@@ -9,7 +9,6 @@ import { makeStore, recordBy } from '../../engine/catalog/catalog.ts'
 
 type Vpcs = { name: string; aliases?: string[] }[]
 
-const keyOf = (asker: number) => new Uint8Array(32).fill(asker)
 const aliasesOf = (prefix: string) => Array.from({ length: 64 }, (_, nth) => `${prefix}-${nth}`)
 const longAliasesOf = (prefix: string) =>
   aliasesOf(prefix).map((one) => one.padEnd(60, 'a') + `.${'b'.repeat(63)}`.repeat(3))
@@ -48,11 +47,10 @@ function openHost() {
     records,
     catalog,
     subnets,
-    /** Without a check, as an older agent or a race would. */
-    add: (name: string, vpcs: Vpcs, asker = 1) =>
-      instances.push({ name, container: name, app: { vpcs }, askedBy: peerIdOf(keyOf(asker)), hasEnded: true }),
-    check: (vpcs: Vpcs, asker = 1) => {
-      const wanted = { name: 'new', app: { vpcs }, asker: { member: { key: keyOf(asker) } } }
+    /** Without a check, as after a race. */
+    add: (name: string, vpcs: Vpcs) => instances.push({ name, container: name, app: { vpcs }, hasEnded: true }),
+    check: (vpcs: Vpcs) => {
+      const wanted = { name: 'new', app: { vpcs } }
       return () => subnets.check(wanted as never, AbortSignal.abort())
     },
     appsIn: (vpc: string) => catalog.residentsOf(vpc).map(({ name, aliases }) => `${name} ${aliases.length}`),
@@ -80,43 +78,29 @@ it('publishes a valid record, once, for such an app that is already stored', asy
   expect(records.ownAt('vpc', 'lab')?.seq).toBe(seq)
 })
 
-it('leaves half of a record to other askers', async () => {
+it('lists an app without its aliases if those would overfill the record', async () => {
   const { add, check, subnets, appsIn } = openHost()
   const large = (prefix: string) => [{ name: 'lab', aliases: longAliasesOf(prefix) }]
-  add('a', large('a'))
-  expect(check(large('b'))).toThrow('one member’s apps in the VPC lab may take at most 26 KiB')
-  for (const name of 'bcde') add(name, large(name))
-  expect(check(large('f'), 2)).not.toThrow()
-  add('f', large('f'), 2)
+  for (const name of 'abc') add(name, large(name))
+  expect(check(large('d'))).toThrow('the apps in the VPC lab may take at most 52 KiB')
+  add('d', large('d'))
   await subnets.sweep()
-  expect(appsIn('lab')).toEqual(['a 64', 'b 0', 'c 0', 'd 0', 'e 0', 'f 64'])
+  expect(appsIn('lab')).toEqual(['a 64', 'b 64', 'c 64', 'd 0'])
   expect(subnets.warnings()).toMatchObject([{ code: 'vpc.unlisted' }])
 })
 
 it('keeps its VPCs within a quarter of its room, and the first ones listed', async () => {
   const { add, check, subnets, records, appsIn } = openHost()
-  add('db', [{ name: 'prod' }], 99)
+  add('db', [{ name: 'prod' }])
   const vpcsOf = (prefix: string, aliases: string[]) => aliasesOf(prefix).map((name) => ({ name, aliases }))
-  for (const asker of [1, 2, 3, 4, 5]) add(`wide-${asker}`, vpcsOf(`v${asker}`, []), asker)
-  for (const asker of [1, 2, 3]) add(`large-${asker}`, vpcsOf('v1', longAliasesOf('a')), asker)
+  for (const nth of [1, 2, 3, 4, 5]) add(`wide-${nth}`, vpcsOf(`v${nth}`, []))
+  for (const nth of [1, 2, 3]) add(`large-${nth}`, vpcsOf('v1', longAliasesOf('a')))
   await subnets.sweep()
   expect(records.counts().records).toBe(256)
   expect(records.counts().bytes).toBeLessThan(1.1 * 1024 * 1024)
   expect(appsIn('prod')).toEqual(['db 0'])
-  expect(check([{ name: 'prod' }], 99)).not.toThrow()
-  expect(check([{ name: 'more' }], 99)).toThrow('at most 256 VPCs')
-})
-
-it('leaves half of its VPCs to other askers, even if one’s apps arrive at once', async () => {
-  const { add, check, subnets, records } = openHost()
-  for (const nth of [1, 2, 3, 4])
-    add(
-      `wide-${nth}`,
-      aliasesOf(`v${nth}`).map((name) => ({ name })),
-    )
-  await subnets.sweep()
-  expect(records.counts().records).toBe(128)
-  expect(check([{ name: 'prod' }], 99)).not.toThrow()
+  expect(check([{ name: 'prod' }])).not.toThrow()
+  expect(check([{ name: 'more' }])).toThrow('at most 256 VPCs')
 })
 
 it('publishes the other VPCs if one record is too large or invalid', () => {

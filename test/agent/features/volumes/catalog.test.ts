@@ -118,7 +118,7 @@ function replicaIn(
   const peers = {
     isOnline: (peerId: string) => peerId === self.peerId || peerId !== offline.peerId,
     nameOf: () => 'liar',
-    pulls: { take: async () => new DisposableStack() },
+    pulls: { take: async () => () => undefined },
     open: async () => ({
       reply: async () => ({ type: 'stream', snapshot: answers.shift() ?? answer }),
       [Symbol.dispose]: () => undefined,

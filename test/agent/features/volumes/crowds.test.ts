@@ -3,7 +3,7 @@ import { expect, it, onTestFinished, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../../agent/engine/credentials/keys/node-key.ts'
 import type { ClosedNetwork } from '../../../../agent/engine/networks/closed-network.ts'
 import { openDatabase } from '../../../../agent/engine/state/database.ts'
-import { ENTRIES_MAX } from '../../../../agent/features/volumes/chosen-entries.ts'
+import { ENTRIES_MAX } from '../../../../agent/features/volumes/catalog.ts'
 import { Inventory } from '../../../../agent/features/volumes/inventory.ts'
 import type { Store } from '../../../../agent/features/volumes/store.ts'
 import { Stores } from '../../../../agent/features/volumes/stores.ts'
@@ -21,11 +21,10 @@ const COPY: Entry = {
   holds: [{ name: `${idOf(1)}-1`, takenMs: 1 }],
 }
 
-/** The root key's members have no `delegate`. */
-type Made = { delegate?: number; verb?: 'use' | 'hold'; isConnected?: boolean }
+type Made = { verb?: 'use' | 'hold' }
 
 function site() {
-  const members = new Map<string, Made & { chain: unknown }>()
+  const members = new Map<string, Made>()
   const onChange = () => () => undefined
   const network = {
     id: 'home',
@@ -45,7 +44,7 @@ function site() {
       onChange,
     },
     members: { get: (peerId: string) => members.get(peerId), list: () => [], nameOf: String, onChange },
-    memberOf: (peerId: string) => (members.get(peerId)?.isConnected ? members.get(peerId) : undefined),
+    memberOf: () => undefined,
     stateOf: (peerId: string) => (peerId === lost.peerId ? 'away' : 'here'),
     scope: { onPeer: onChange, onPeerGone: onChange },
     db: openDatabase(':memory:'),
@@ -61,11 +60,7 @@ function site() {
     facesInternet: () => false,
   })
   const say = (peerId: string, made: Made, entry: Entry, key = KEY) => {
-    const { delegate } = made
-    members.set(peerId, {
-      ...made,
-      chain: { statement: { issuer: Uint8Array.of(delegate ?? 0) }, delegation: delegate },
-    })
+    members.set(peerId, made)
     volumes.catalog.hear(peerId, key, { seq: 1, body: bodyOf(entry) })
   }
   const crowd = (made: Made) => {
@@ -75,23 +70,20 @@ function site() {
   return { volumes, say, crowd, read, [Symbol.asyncDispose]: () => volumes[Symbol.asyncDispose]() }
 }
 
-it('reads few records of one volume, and among them those of honest members that came last', async () => {
+it('reads few records of one volume, and among them its own and the writer’s, although those came last', async () => {
   await using at = site()
-  at.crowd({ delegate: 1 })
-  at.say('of-root', {}, COPY)
-  at.say('of-other', { delegate: 2 }, COPY)
-  at.say('connected', { delegate: 1, isConnected: true }, COPY)
-  at.say(lost.peerId, { delegate: 1 }, { ...COPY, writing: idOf(1) })
+  at.crowd({})
+  at.say(lost.peerId, {}, { ...COPY, writing: idOf(1) })
   at.volumes.catalog.put(KEY, COPY)
   expect(at.read()).toHaveLength(ENTRIES_MAX)
-  expect(at.read()).toEqual(expect.arrayContaining([self.peerId, 'of-root', 'of-other', 'connected', lost.peerId]))
+  expect(at.read()).toEqual(expect.arrayContaining([self.peerId, lost.peerId]))
   expect(at.volumes.catalog.expect(KEY).writer?.peerId).toBe(lost.peerId)
 })
 
 it('lets no number of holders displace a user', async () => {
   await using at = site()
   at.crowd({ verb: 'hold' })
-  at.say('user', { delegate: 1 }, COPY)
+  at.say('user', {}, COPY)
   expect(at.read()).toHaveLength(ENTRIES_MAX + 1)
   expect(at.read()).toContain('user')
 })
@@ -99,7 +91,7 @@ it('lets no number of holders displace a user', async () => {
 it('takes no volume for an orphan because its user was left out', async () => {
   await using at = site()
   at.crowd({})
-  at.say('user', { delegate: 1 }, COPY)
+  at.say('user', {}, COPY)
   at.say('holder', { verb: 'hold' }, COPY)
   expect(at.read()).not.toContain('user')
   expect(at.volumes.catalog.expect(KEY).isOrphan).toBe(false)
@@ -111,7 +103,7 @@ it('checks an honest volume in a status, and says that it has skipped some of ma
   for (let id = 1; id <= 32; id++) {
     const key = `large.${idOf(id)}`
     at.say(lost.peerId, {}, { ...COPY, writing: idOf(1) }, key)
-    for (let one = 1; one < ENTRIES_MAX; one++) at.say(`invented${one}`, { delegate: 1 }, { ...COPY, holds }, key)
+    for (let one = 1; one < ENTRIES_MAX; one++) at.say(`invented${one}`, {}, { ...COPY, holds }, key)
   }
   at.say(lost.peerId, {}, { ...COPY, writing: idOf(1) })
   at.say('holder', {}, COPY)
@@ -120,9 +112,9 @@ it('checks an honest volume in a status, and says that it has skipped some of ma
   expect(messages).toContainEqual(expect.stringContaining('the volume db is attached on'))
 })
 
-it('keeps the writer that it knows, even among the root key’s members, and notes that others are hidden', async () => {
+it('keeps the writer that it knows, and notes that others are hidden', async () => {
   await using at = site()
-  at.say(lost.peerId, { delegate: 1 }, { ...COPY, writing: idOf(1) })
+  at.say(lost.peerId, {}, { ...COPY, writing: idOf(1) })
   at.volumes.catalog.put(KEY, COPY)
   expect(at.volumes.catalog.expect(KEY).hides).toEqual({ users: false, any: false })
   at.crowd({ verb: 'hold' })
@@ -135,10 +127,9 @@ it('keeps its deletion while a crowd hides the member that has yet to hear of it
   vi.useFakeTimers({ toFake: ['setInterval'] })
   onTestFinished(() => void vi.useRealTimers())
   await using at = site()
-  at.say('offline', { delegate: 1 }, COPY)
+  for (let nth = 0; nth < ENTRIES_MAX; nth++) at.say(`invented${nth}`, {}, { ...EMPTY, store: undefined })
+  at.say('offline', {}, COPY)
   at.volumes.catalog.put(KEY, { ...EMPTY, store: undefined, removed: true })
-  for (let nth = 0; nth < ENTRIES_MAX; nth++)
-    at.say(`invented${nth}`, { delegate: 1, isConnected: true }, { ...EMPTY, store: undefined })
   expect(at.volumes.catalog.get(KEY)?.entries.map(({ peerId }) => peerId)).not.toContain('offline')
   using ownKeys = vi.spyOn(at.volumes.catalog, 'ownKeys')
   await vi.advanceTimersByTimeAsync(60_000)
@@ -154,7 +145,7 @@ it('says that a copy is gone, and does not make it again, while a crowd hides re
   using _store = vi
     .spyOn(Stores.prototype, 'storeOf')
     .mockReturnValue({ open: async () => [], destroy: async () => undefined } as unknown as Store)
-  at.crowd({ delegate: 1 })
+  at.crowd({})
   catalog.put(KEY, EMPTY)
   await vi.advanceTimersByTimeAsync(30_000)
   expect(replicas.get(KEY)).toBeDefined()

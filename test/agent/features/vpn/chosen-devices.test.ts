@@ -5,27 +5,14 @@ import { type Candidate, chosenDevices, DEVICES_MAX } from '../../../../agent/fe
 import { contestedAddresses, type Joined } from '../../../../agent/features/vpn/plan.ts'
 import { ipv4Of } from '../../../../protocols/vpn/addresses.ts'
 
-const many = (count: number, like: Omit<Candidate, 'peerId'>): Candidate[] =>
-  Array.from({ length: count }, (_, nth) => ({ ...like, peerId: `${Object.values(like).join()} ${nth}` }))
+const many = (count: number, use: Candidate['use']): Candidate[] =>
+  Array.from({ length: count }, (_, nth) => ({ peerId: `${use} ${nth}`, use }))
 
-it.each<[string, Omit<Candidate, 'peerId'>, number, number]>([
-  ['the root key', { network: 'club', delegate: undefined, use: 'none' }, 900, 900],
-  ['another delegate', { network: 'club', delegate: 'honest', use: 'none' }, 900, DEVICES_MAX / 2],
-  ['another network', { network: 'home', delegate: 'honest', use: 'none' }, 900, DEVICES_MAX / 2],
-  ['the same delegate that are connected', { network: 'club', delegate: 'thief', use: 'connected' }, 5, 5],
-  ['the same delegate that are idle', { network: 'club', delegate: 'thief', use: 'none' }, 5, 0],
-])('shares the places with members of %s', (_whose, like, count, placed) => {
-  const honest = many(count, like)
-  const chosen = chosenDevices([...many(5_000, { network: 'club', delegate: 'thief', use: 'placed' }), ...honest])
+it('gives places to the exit and to connected devices, and none to an idle newcomer', () => {
+  const late = [...many(1, 'none'), ...many(1, 'connected'), ...many(1, 'exit')]
+  const chosen = chosenDevices([...many(5_000, 'placed'), ...late])
   expect(chosen.size).toBe(DEVICES_MAX)
-  expect(honest.filter(({ peerId }) => chosen.has(peerId))).toHaveLength(placed)
-})
-
-it('always keeps the exit', () => {
-  const exit: Candidate = { peerId: 'exit', network: 'club', delegate: 'honest', use: 'exit' }
-  expect(chosenDevices([...many(5_000, { network: 'club', delegate: undefined, use: 'connected' }), exit])).toContain(
-    'exit',
-  )
+  expect(late.map(({ peerId }) => chosen.has(peerId))).toEqual([false, true, true])
 })
 
 it('does not hand an IPv4 address to the twin of a device that has lost its place', () => {

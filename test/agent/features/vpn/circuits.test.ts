@@ -1,4 +1,4 @@
-/** Who gives way at a relay whose circuits are all taken, and which circuits the ends accept. Real circuits are in the lab. */
+/** Which circuits a relay and the ends accept. Real circuits are in the lab. */
 import { describe, expect, it } from 'vitest'
 import { ephemeralNodeKey, type NodeKey } from '../../../../agent/engine/credentials/keys/node-key.ts'
 import type { TunnelStream } from '../../../../agent/engine/tunnels/tunnel-stream.ts'
@@ -15,43 +15,27 @@ const siteOf = (id: string) =>
   ({ network: { id, allows: () => true }, deviceOf: () => ({ member: {} }) }) as unknown as Site
 
 it.each([
-  { network: 'home', neighbours: 256, evicted: 1 },
-  { network: 'club', neighbours: 8, evicted: 1 },
-  { network: 'club', neighbours: 256, evicted: 0 },
-])('$neighbours members of club give up $evicted for a pair in $network', async ({ network, neighbours, evicted }) => {
-  const held = Array.from({ length: CIRCUITS_MAX }, (_, nth) => ({
-    network: 'club',
-    route: [`from${nth % neighbours}`, relay.peerId, `to${nth}`],
+  { full: 'the relay', count: CIRCUITS_MAX, from: 'another' },
+  { full: 'the asker', count: 32, from: asker.peerId },
+])('refuses a circuit when $full has its $count, and keeps those', async ({ count, from }) => {
+  const held = Array.from({ length: count }, (_, nth) => ({
+    network: 'home',
+    route: [from, relay.peerId, `to${nth}`],
     sides: [],
     untilMs: Date.now() + 60_000,
   }))
   const deps = { self: relay.peerId, isRelay: true, peers: new Map(), siteOf, signal: AbortSignal.abort() }
   const circuits = new Circuits(deps as unknown as CircuitsDeps, held as unknown as Relayed[])
   const path = [asker, relay, target].map(({ publicKey }) => Uint8Array.from(publicKey))
-  const stream = { write: () => true, writeFrame: () => true } as unknown as TunnelStream
-  // It gets no further than to look for its neighbours.
-  await circuits
-    .answer(siteOf(network), asker.peerId, { op: 'carry', path, port: 1, tags: newTags() }, stream)
-    .catch(() => undefined)
-  expect(circuits.relayed()).toHaveLength(CIRCUITS_MAX - evicted)
-})
-
-it('takes nothing from a network with few circuits for those that another is still building', async () => {
-  const held = Array.from({ length: 40 }, (_, nth) => ({
-    network: 'home',
-    route: [`from${nth}`, relay.peerId, `to${nth}`],
-    sides: [],
-    untilMs: Date.now() + 60_000,
-  }))
-  const deps = { self: relay.peerId, isRelay: true, peers: new Map(), siteOf, signal: AbortSignal.abort() }
-  const circuits = new Circuits(deps as unknown as CircuitsDeps, held as unknown as Relayed[])
-  const stream = { write: () => true, writeFrame: () => true } as unknown as TunnelStream
-  const asking = Array.from({ length: CIRCUITS_MAX }, ephemeralNodeKey).map((from) => {
-    const path = [from, relay, target].map(({ publicKey }) => Uint8Array.from(publicKey))
-    return circuits.answer(siteOf('club'), from.peerId, { op: 'carry', path, port: 1, tags: newTags() }, stream)
-  })
-  await Promise.allSettled(asking)
-  expect(circuits.relayed()).toHaveLength(held.length)
+  let reply = ''
+  const write = (bytes: Uint8Array) => {
+    reply += Buffer.from(bytes).toString()
+    return true
+  }
+  const stream = { write, writeFrame: write } as unknown as TunnelStream
+  await circuits.answer(siteOf('home'), asker.peerId, { op: 'carry', path, port: 1, tags: newTags() }, stream)
+  expect(reply).toContain('busy')
+  expect(circuits.relayed()).toHaveLength(count)
 })
 
 describe('the target of a circuit', () => {
