@@ -8,36 +8,25 @@
  *
  * If the project is new and any of this fails, its apps are removed again. Otherwise each app is either updated or as it was.
  */
-import { setTimeout as delay } from 'node:timers/promises'
-import { ITEMS_MAX } from '../../../../protocols/run/app.ts'
 import { directoryVolumeOf } from '../../../../protocols/run/directory-volume.ts'
 import { LIST_MAX } from '../../../../protocols/run/project.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import { printable } from '../../../base/printable.ts'
 import type { Session } from '../../../tools/cli/command-line.ts'
 import { Interrupted } from '../../../tools/cli/interruption.ts'
-import { count } from '../../../tools/cli/measures.ts'
 import { instancePath } from '../commands/ps.ts'
 import { deploy } from '../commands/run.ts'
 import { unitOf } from '../failover/units.ts'
 import type { ProjectClaim, ProjectView } from '../projects/schemas.ts'
-import type { DeployRequest, InstanceView, LogLine, PlanStep } from '../schemas.ts'
+import type { DeployRequest, InstanceView, PlanStep } from '../schemas.ts'
 import { claimProject } from './identity.ts'
 import { bindLocalMounts } from './local-mounts.ts'
-import type { Group } from './placement.ts'
-import type { Condition, Plan, PlannedService } from './plan.ts'
+import { chooseNode, sharingVolumes } from './node-choice.ts'
+import type { Plan, PlannedService } from './plan.ts'
+import { Readiness, SERVING } from './readiness.ts'
 import { instancesOf, removeApps, type Scope } from './removal.ts'
+import { namingService } from './service-error.ts'
 import { type Placing, Storage } from './storage.ts'
-
-const SERVING = ['running', 'healthy']
-const DOWN = ['stopped', 'exited']
-const POLL_MS = 100
-/** A new service may crash until its database is ready. With the node's backoff, this many restarts take a minute. */
-const RESTARTS_MAX = 8
-/** Of a failed service's output. */
-const LINES_SHOWN = 10
-const SHOWN_BYTES_MAX = 64 * 1024
-const LOGS_MS_MAX = 10_000
 
 export type RolloutOptions = {
   network: string | undefined
@@ -70,8 +59,6 @@ export class Rollout {
   #hasUpdated = false
   /** Whether a service that mounts the directory volume has been updated. */
   #hasNewFiles = false
-  /** Shared by all who wait. */
-  #polled: Promise<InstanceView[]> | undefined
 
   constructor(session: Session, plan: Plan, options: RolloutOptions) {
     this.#session = session
@@ -95,12 +82,19 @@ export class Rollout {
   /** Step 1. Services without an image yet are left out. `isShown` prints what would happen. */
   async place(isShown: boolean, signal: AbortSignal): Promise<void> {
     this.#before = await instancesOf(this.#session, this.#scope)
+    const situation = {
+      session: this.#session,
+      scope: this.#scope,
+      before: this.#before,
+      force: this.#options.force,
+      say: (text: string) => this.#say(text),
+    }
     for (const group of this.#plan.groups) {
       const members = this.#plan.services.filter(({ service, app }) => group.services.includes(service) && app.image)
       const where = { labels: group.labels, ...(group.node !== undefined && { nodes: [group.node] }) }
       if (!group.isSpread && group.node === undefined && members.length > 0)
-        where.nodes = [await this.#chooseNode(group, members, signal)]
-      const sharing = this.#sharing(members)
+        where.nodes = [await chooseNode(situation, group, members, signal)]
+      const sharing = sharingVolumes(this.#before, members)
       const movesWith = sharing.map(({ name }) => name)
       for (const one of members) {
         this.#requests.set(one.service, { ...this.#requestOf(one), ...where, movesWith })
@@ -143,7 +137,7 @@ export class Rollout {
         if (!(tried.failover && error instanceof AgentError && error.code === 'failed')) throw error
         return this.#withoutFailover(error, () => deploy(session, { ...tried, failover: false }, signal))
       })
-      .catch(about(one))
+      .catch(namingService(one))
     this.#steps.set(one.service, plan)
     return plan
   }
@@ -230,14 +224,15 @@ export class Rollout {
       throw await this.#undone(error)
     }
 
+    const readiness = new Readiness(this.#session, this.#scope, this.#before)
     const failed = new AbortController()
     const running = AbortSignal.any([signal, failed.signal])
     const started = new Map<string, Promise<void>>()
     const tasks = this.#plan.services.flatMap((one) => {
-      const starting = this.#startOne(one, started, running)
+      const starting = this.#startOne(one, started, readiness, running)
       started.set(one.service, starting)
       return starting.then(() =>
-        this.#options.isDetached || this.#isOptional(one) ? undefined : this.#reached(one, 'healthy', running),
+        this.#options.isDetached || this.#isOptional(one) ? undefined : readiness.reached(one, 'healthy', running),
       )
     })
     await Promise.all(tasks.map((task) => task.catch((error: unknown) => failed.abort(error))))
@@ -255,7 +250,7 @@ export class Rollout {
         ({ name, replaced }) =>
           !replaced && this.#plan.services.some((one) => one.name === name && !this.#isOptional(one)),
       )
-      if (!this.#options.isDetached) for (const one of ours) await this.#expectWell(one)
+      if (!this.#options.isDetached) for (const one of ours) await readiness.expectWell(one)
       return instances
     } catch (error) {
       throw await this.#undone(error)
@@ -287,16 +282,6 @@ export class Rollout {
     }
   }
 
-  /** The running instances of these services that share a replicated volume with another. */
-  #sharing(members: readonly PlannedService[]): InstanceView[] {
-    const running = this.#before.filter(
-      ({ name, state, replaced, online }) =>
-        online && !replaced && !DOWN.includes(state) && members.some((one) => one.name === name),
-    )
-    const usersOf = (volume: string) => members.filter(({ app }) => app.volumes?.some(({ name }) => name === volume))
-    return running.filter(({ replicated }) => replicated.some(({ name }) => usersOf(name).length > 1))
-  }
-
   #change({ id }: InstanceView, action: 'start' | 'stop', signal: AbortSignal): Promise<unknown> {
     return this.#session.client.post(instancePath(id, action), { network: this.#scope.network }, signal)
   }
@@ -311,64 +296,24 @@ export class Rollout {
     return stopped
   }
 
-  /** Asks where an app would go that needs all that the group needs. A group that runs already stays. */
-  async #chooseNode({ labels }: Group, members: readonly PlannedService[], signal: AbortSignal): Promise<string> {
-    const nodeOf = ({ name }: PlannedService) =>
-      this.#before.find((one) => one.name === name && one.online && !one.replaced)?.peerId
-    // A service that a move has left behind, stopped, must not pull the others back.
-    const sharing = this.#sharing(members)
-    const weightOf = (one: PlannedService) =>
-      nodeOf(one) === undefined
-        ? 0
-        : [...members.map(nodeOf), ...sharing.map(({ peerId }) => peerId)].filter((at) => at === nodeOf(one)).length
-    const first = members.reduce((best, one) => (weightOf(one) > weightOf(best) ? one : best))
-    const apps = members.map(({ app }) => app)
-    const volumes = new Map(apps.flatMap((app) => app.volumes ?? []).map((one) => [one.name, one]))
-    const memoryBytes = weightOf(first) > 0 ? 0 : apps.reduce((sum, app) => sum + (app.memoryBytes ?? 0), 0)
-    // Only one machine has these. The first app's own network has no bearing on the choice.
-    const addresses = apps
-      .flatMap(({ publishes = [] }) => publishes.filter(({ address }) => address))
-      .slice(0, ITEMS_MAX)
-    const { hostNetwork, networkOf, noNetwork, ...portable } = first.app
-    const app = {
-      ...(addresses.length > 0 ? portable : first.app),
-      volumes: [...volumes.values()].slice(0, ITEMS_MAX),
-      ...(addresses.length > 0 && { publishes: addresses }),
-      ...(memoryBytes > 0 && { memoryBytes }),
-      ...(apps.some(({ gpu }) => gpu) && { gpu: true as const }),
-    }
-    const movesWith = sharing.map(({ name }) => name)
-    const request = {
-      ...this.#scope,
-      name: first.name,
-      app,
-      labels,
-      movesWith,
-      replicas: 1,
-      force: this.#options.force,
-      dryRun: true,
-    }
-    // Later requests name one node, and so cannot tell that another may have the data.
-    const onNote = (line: string) => weightOf(first) === 0 && this.#say(line)
-    const { plan } = await deploy({ ...this.#session, isJson: true }, request, signal, onNote).catch(about(first))
-    const [{ node, peerId, why, action }] = plan as [PlanStep]
-    if (action === 'create') this.#say(`Chose ${node} for ${members.map(({ service }) => service).join(', ')}: ${why}.`)
-    return peerId
-  }
-
-  async #startOne(one: PlannedService, started: ReadonlyMap<string, Promise<void>>, signal: AbortSignal) {
+  async #startOne(
+    one: PlannedService,
+    started: ReadonlyMap<string, Promise<void>>,
+    readiness: Readiness,
+    signal: AbortSignal,
+  ) {
     const request = this.#requests.get(one.service)
     if (request === undefined) return
     for (const { service, condition, isOptional } of one.needs) {
       await started.get(service)
       const needed = this.#plan.services.find((other) => other.service === service)
       if (needed === undefined || condition === 'started') continue
-      await this.#met(needed, condition, signal).catch((error: unknown) => {
+      await readiness.met(needed, condition, signal).catch((error: unknown) => {
         if (!isOptional || signal.aborted || !(error instanceof AgentError)) throw error
         this.#say(`Note: ${one.name} starts without ${needed.name}, which it does not require.`)
       })
     }
-    // A replica must be healthy before the next is stopped. A new service gets more patience than the node has: see RESTARTS_MAX.
+    // A replica must be healthy before the next is stopped. A new service gets more patience than the node has: see readiness.ts.
     const isServing = this.#before.some(({ name, state }) => name === one.name && SERVING.includes(state))
     const isReplaced = (service: string) => this.#steps.get(service)?.some(({ action }) => action !== 'keep')
     const recreate = one.needs.some(({ service, restart }) => restart && isReplaced(service))
@@ -377,71 +322,7 @@ export class Rollout {
       until: isServing ? 'healthy' : 'started',
       ...(recreate && { recreate }),
     }
-    this.#steps.set(one.service, (await deploy(this.#session, wanted, signal).catch(about(one))).plan)
-  }
-
-  /** As in Docker, a service that has ended is not healthy, even with status 0. */
-  async #met(needed: PlannedService, condition: Condition, signal: AbortSignal): Promise<void> {
-    await this.#reached(needed, condition, signal)
-    if (
-      condition === 'healthy' &&
-      (await this.#poll()).some(({ name, state, replaced }) => name === needed.name && !replaced && state === 'exited')
-    )
-      throw new AgentError('failed', `${needed.name} has ended, but another service waits for it to be healthy`, {
-        next: 'To wait for its end, write `condition: service_completed_successfully`.',
-      })
-  }
-
-  async #reached({ name, replicas }: PlannedService, condition: Condition, signal: AbortSignal): Promise<void> {
-    while (replicas !== 0) {
-      const instances = (await this.#poll()).filter((one) => one.name === name && !one.replaced)
-      signal.throwIfAborted()
-      if (instances.length === 0) throw new AgentError('failed', `${name} was removed while it was starting`)
-      for (const one of instances) await this.#expectWell(one)
-      if (instances.every(({ state }) => state === 'exited' || (condition === 'healthy' && SERVING.includes(state))))
-        return
-    }
-  }
-
-  #poll(): Promise<InstanceView[]> {
-    this.#polled ??= delay(POLL_MS).then(() => {
-      this.#polled = undefined
-      return instancesOf(this.#session, this.#scope)
-    })
-    return this.#polled
-  }
-
-  /** @throws {AgentError} if waiting for the instance is pointless */
-  async #expectWell(instance: InstanceView): Promise<void> {
-    const { name, slot, node, online, state, exitCode, why } = instance
-    if (!online) throw new AgentError('failed', `${name} is on ${node}, which went offline`)
-    const before = this.#before.find((one) => one.id === instance.id)
-    const restarts = instance.restarts - (before?.restarts ?? 0)
-    let what: string
-    if (state === 'exited' && exitCode !== 0) what = exitCode === null ? 'exited' : `exited with status ${exitCode}`
-    else if (state === 'restarting' && restarts >= RESTARTS_MAX) what = `crashed ${count(restarts, 'time')}`
-    else if (state === 'unhealthy') what = 'did not become healthy'
-    else if (state === 'failed' || state === 'stopped') what = state === 'failed' ? 'failed' : 'was stopped'
-    else return
-    const output = await this.#lastOutput(`${name}.${slot}`).catch(() => '')
-    const said = output === '' ? '' : `. Its last output:\n${output}`
-    throw new AgentError('failed', `${node}: ${name} ${what}${why ? `: ${why}` : ''}${said}`)
-  }
-
-  async #lastOutput(ref: string): Promise<string> {
-    const query = { network: this.#scope.network, tail: LINES_SHOWN, latest: 'true' }
-    const lines = this.#session.client.lines<LogLine>(
-      instancePath(ref, 'logs'),
-      query,
-      AbortSignal.timeout(LOGS_MS_MAX),
-    )
-    let last = Buffer.alloc(0)
-    for await (const line of lines)
-      if ('data' in line) last = Buffer.concat([last, Buffer.from(line.data, 'base64')]).subarray(-SHOWN_BYTES_MAX)
-    return last
-      .toString()
-      .trimEnd()
-      .replace(/^(?=.)/gm, '  ')
+    this.#steps.set(one.service, (await deploy(this.#session, wanted, signal).catch(namingService(one))).plan)
   }
 
   /** Removes a new project. Returns the error, with what is left added to it. */
@@ -471,16 +352,5 @@ export class Rollout {
 
   #say(text: string): void {
     if (!this.#session.isJson) this.#session.terminal.note(printable(text))
-  }
-}
-
-/** Makes sure that an error names the service. */
-function about({ name }: PlannedService): (error: unknown) => never {
-  return (error) => {
-    if (!(error instanceof AgentError) || error.message.includes(name) || error.code === 'not-running') throw error
-    throw new AgentError(error.code, `${name}: ${error.message}`, {
-      cause: error,
-      ...(error.next && { next: error.next }),
-    })
   }
 }
