@@ -2,8 +2,10 @@
  * Delivers what an application sent just before it reset its connection. A server that rejects an upload does this: it responds, then closes with the
  * rest unread. Over plain TCP, the client would still get the response.
  */
+
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
+import { every } from '../../base/loop.ts'
 
 /** How long a slow reader can delay the reset, at each of the two steps below. */
 const DRAIN_MS_MAX = 5_000
@@ -43,12 +45,12 @@ export function resetAfterDelivery(tunnel: Duplex & { readonly activeMs: number 
     return void tunnel.destroy(error)
   const deadlineMs = performance.now() + DRAIN_MS_MAX
   let isSent = tunnel.writableLength === 0
-  const timer = setInterval(() => {
+  const draining = every(HEAD_START_MS, () => {
     if (isSent || performance.now() > deadlineMs) {
-      clearInterval(timer)
+      draining[Symbol.dispose]()
       tunnel.destroy(error)
     }
     isSent = tunnel.writableLength === 0
-  }, HEAD_START_MS).unref()
+  })
   tunnel.unpipe().resume()
 }

@@ -1,7 +1,9 @@
 /** Splices an application's connection and a tunnel until both close, preserving backpressure, half-closes and resets. */
+
 import { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { limitWrites, mergeIn } from '../../base/chunks.ts'
+import { every } from '../../base/loop.ts'
 
 /** Time for a refused client to finish sending, or it might not read the response. */
 export const PARTING_MS_MAX = 5_000
@@ -65,15 +67,15 @@ export function keepAlive(socket: Socket): void {
   socket.once('end', () => socket.setKeepAlive(true, HALF_CLOSED_MS, PROBE_EVERY_MS, PROBES_MAX))
   // Node does not watch a socket that it is not reading. An empty write sends nothing, but reports a failed probe.
   let [readBytes, deliveryMs] = [0, 0]
-  const timer = setInterval(() => {
+  const probing = every(PROBE_EVERY_MS, () => {
     const addedMs = (socket.bytesRead - readBytes) / SLOW_BYTES_PER_MS
     deliveryMs = Math.min(Math.max(0, deliveryMs + addedMs - PROBE_EVERY_MS), DELIVERY_MS_MAX)
     readBytes = socket.bytesRead
     if (deliveryMs > 0) return
     const isUnwatched = socket.readableEnded || socket.isPaused()
     if (isUnwatched && socket.writable && socket.writableLength === 0) socket.write(NOTHING)
-  }, PROBE_EVERY_MS).unref()
-  socket.once('close', () => clearInterval(timer))
+  })
+  socket.once('close', () => probing[Symbol.dispose]())
 }
 
 /** Use this instead of `resetAndDestroy`, which leaks the descriptor if the socket's shutdown is under way. */

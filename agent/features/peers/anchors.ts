@@ -8,9 +8,11 @@
  * Known gap: members that hold the best places, or hide the honest members' addresses, can delay a revocation. A
  * bootstrap prevents that.
  */
+
 import { multiaddr } from '@multiformats/multiaddr'
 import { delegatesOf } from '../../../protocols/membership/certificate.ts'
 import { reasonOf } from '../../base/error.ts'
+import { every } from '../../base/loop.ts'
 import type { MemberView } from '../../engine/catalog/members.ts'
 import { peerIdOf, publisherOf } from '../../engine/credentials/keys/peer-id.ts'
 import { withPeer } from '../../engine/mesh/addresses.ts'
@@ -54,8 +56,7 @@ export class Anchors implements Disposable {
   readonly #network: ClosedNetwork
   readonly #host: AnchorHost
   readonly #attempts = new Map<string, Attempts>()
-  readonly #stopping = new AbortController()
-  readonly #timer: NodeJS.Timeout
+  readonly #ticking: Disposable
   /** Known longest first. */
   #known: Anchor[]
   #saved: string
@@ -67,7 +68,7 @@ export class Anchors implements Disposable {
     migrate(network.db, 'anchors', SCHEMA)
     this.#known = network.db.prepare('SELECT * FROM anchors ORDER BY rowid').all() as Anchor[]
     this.#saved = JSON.stringify(this.#known)
-    this.#timer = setInterval(() => this.#tick(), TICK_MS).unref()
+    this.#ticking = every(TICK_MS, (signal) => this.#tick(signal))
   }
 
   /** Whether the connection to this peer must not be closed as surplus. */
@@ -76,11 +77,10 @@ export class Anchors implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
-    this.#stopping.abort()
+    this.#ticking[Symbol.dispose]()
   }
 
-  #tick(): void {
+  #tick(signal: AbortSignal): void {
     const best = this.#choose()
     this.#save()
     for (const peerId of this.#attempts.keys())
@@ -100,7 +100,7 @@ export class Anchors implements Disposable {
     }
     // The others may be invented, and replaced at any rate.
     const [other] = due.filter(({ anchor }) => !isIssuer(anchor)).sort((a, b) => a.attempts.dueMs - b.attempts.dueMs)
-    for (const one of due) if (isIssuer(one.anchor) || one === other) void this.#dial(one.anchor, one.attempts)
+    for (const one of due) if (isIssuer(one.anchor) || one === other) void this.#dial(one.anchor, one.attempts, signal)
   }
 
   /** Updates the list from the members that are online, and returns it best first. */
@@ -187,9 +187,8 @@ export class Anchors implements Disposable {
   }
 
   /** Never rejects. It counts as a failure until a tick finds the connection open. */
-  async #dial(anchor: Anchor, attempts: Attempts): Promise<void> {
+  async #dial(anchor: Anchor, attempts: Attempts, signal: AbortSignal): Promise<void> {
     const { peer_id: peerId, addresses } = anchor
-    const { signal } = this.#stopping
     attempts.dueMs = Number.POSITIVE_INFINITY
     try {
       const parsed = (JSON.parse(addresses) as string[]).map((one) => withPeer(multiaddr(one), peerId))

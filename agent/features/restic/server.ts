@@ -12,6 +12,7 @@ import {
 } from '../../../protocols/restic/restic.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { every } from '../../base/loop.ts'
 import type { Audit } from '../../engine/credentials/audit/audit.ts'
 import { allowHint } from '../../engine/credentials/missing-right.ts'
 import { waitWhile } from '../../engine/networks/catching-up.ts'
@@ -143,11 +144,11 @@ export class ResticServer {
 /** The HTTP connection on a stream, at either end. It is cut when it falls silent, or is no longer allowed. */
 export function watchedConnection(stream: Stream, isAllowed = () => true): CreditStream {
   const connection = connectionOn(stream)
-  const watch = setInterval(() => {
-    if (connection.destroyed) clearInterval(watch)
+  const watch = every(WATCH_EVERY_MS, () => {
+    if (connection.destroyed) watch[Symbol.dispose]()
     else if (performance.now() - connection.activeMs > IDLE_MS_MAX || !isAllowed()) connection.destroy()
-  }, WATCH_EVERY_MS).unref()
-  connection.once('close', () => clearInterval(watch))
+  })
+  connection.once('close', () => watch[Symbol.dispose]())
   return connection
 }
 

@@ -1,4 +1,5 @@
 /** Resolves service names (internal-names.ts) to instances across this node's closed networks. A bare `web` means the default network. */
+import { Listeners } from '../../base/listeners.ts'
 import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
 import { normalName, parseServiceName } from './internal-names.ts'
 
@@ -67,7 +68,7 @@ export type ServiceSource = {
 
 export class Services implements ServiceNames {
   readonly #sources = new Map<string, { source: ServiceSource; unlisten: () => void }>()
-  readonly #listeners = new Set<() => void>()
+  readonly #listeners = new Listeners()
   readonly #networks: Pick<RunningNetworks, 'byDefault'>
   readonly #pick: (instances: Instance[]) => Instance[]
 
@@ -80,14 +81,14 @@ export class Services implements ServiceNames {
   /** Adds a network. Returns a function that removes it. */
   add(source: ServiceSource): () => void {
     this.#sources.get(source.name)?.unlisten()
-    this.#sources.set(source.name, { source, unlisten: source.instances.onChange(() => this.#notify()) })
-    this.#notify()
+    this.#sources.set(source.name, { source, unlisten: source.instances.onChange(() => this.#listeners.emit()) })
+    this.#listeners.emit()
     return () => {
       const known = this.#sources.get(source.name)
       if (known?.source !== source) return
       known.unlisten()
       this.#sources.delete(source.name)
-      this.#notify()
+      this.#listeners.emit()
     }
   }
 
@@ -105,8 +106,7 @@ export class Services implements ServiceNames {
   }
 
   onChange(listener: () => void): () => void {
-    this.#listeners.add(listener)
-    return () => void this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   #resolved(network: string, service: string, label?: string): Resolved | undefined {
@@ -117,10 +117,6 @@ export class Services implements ServiceNames {
     const instances = this.#pick(node === undefined ? all : all.filter((one) => one.node === node))
     if (instances.length === 0) return undefined
     return { network, service, ...(node !== undefined && { node }), instances }
-  }
-
-  #notify(): void {
-    for (const listener of this.#listeners) listener()
   }
 }
 

@@ -1,6 +1,7 @@
 /** Watches services and traffic for a day, and notes outages. The history is written only once per slot, around outages and on stopping, to spare SD cards. */
 
 import { reasonOf } from '../../base/error.ts'
+import { every, type Loop } from '../../base/loop.ts'
 import type { Context } from '../../engine/context.ts'
 import { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import { lapseOf } from '../../engine/networks/lapse.ts'
@@ -32,8 +33,8 @@ export function startUptime({ db, log }: Context, { networks, router, storage }:
   const row = db.prepare('SELECT history FROM uptime').get() as { history: string } | undefined
   const history = new History(row && (JSON.parse(row.history) as Saved))
   const outages = new Outages(db, log)
-  let settling: NodeJS.Timeout | undefined
-  let isOpen = false
+  /** Undefined until the feature opens. */
+  let sampling: Loop | undefined
   let isSaveDue = false
   let savedMs = Number.NEGATIVE_INFINITY
   let written = JSON.stringify(history.saved)
@@ -83,13 +84,7 @@ export function startUptime({ db, log }: Context, { networks, router, storage }:
       log.warn({ reason: reasonOf(error) }, 'uptime.sample_failed')
     }
   }
-  const sampleSoon = (): void => {
-    if (!isOpen) return
-    settling ??= setTimeout(() => {
-      settling = undefined
-      trySample()
-    }, SETTLE_MS).unref()
-  }
+  const sampleSoon = (): void => void sampling?.wake(SETTLE_MS)
   const view = ({ confinedTo }: Caller): Uptime => {
     sample()
     const { traffic, services: all, ...rest } = history.view(Date.now())
@@ -115,15 +110,12 @@ export function startUptime({ db, log }: Context, { networks, router, storage }:
       stack.defer(network.scope.onPeerGone(sampleSoon))
     },
     open(stack) {
-      isOpen = true
-      const regular = setInterval(trySample, SAMPLE_MS).unref()
+      sampling = every(SAMPLE_MS, trySample)
       const unlisten = router.services.onChange(sampleSoon)
       sampleSoon()
       stack.defer(() => {
-        isOpen = false
         unlisten()
-        clearInterval(regular)
-        clearTimeout(settling)
+        sampling?.[Symbol.dispose]()
         trySample()
         save()
       })

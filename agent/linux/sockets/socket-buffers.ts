@@ -3,10 +3,12 @@
  * memory limit, and Linux lets each grow to megabytes, so a few hundred clients that stop reading would stall the
  * agent. Only a backlog counts: what a connection holds beyond what it has just moved.
  */
+
 import { subscribe, unsubscribe } from 'node:diagnostics_channel'
 import type { Socket } from 'node:net'
 import { overflowOf } from '../../base/largest-group.ts'
 import type { Log } from '../../base/log.ts'
+import { every } from '../../base/loop.ts'
 import { parserBytesOf } from '../../base/parser-bytes.ts'
 import { discardOnClose, limitUnsent, queuedBytes } from './kernel-sockets.ts'
 
@@ -39,7 +41,7 @@ export class SocketBuffers implements Disposable {
   readonly #bytesMax: number
   /** The bytes that each socket had read and written at the last check. */
   readonly #movedBytes = new Map<Socket, number>()
-  readonly #timer = setInterval(() => this.#check(), CHECK_MS).unref()
+  readonly #checking = every(CHECK_MS, () => this.#check())
 
   constructor(log: Pick<Log, 'warn'>, bytesMax = BACKLOG_BYTES_MAX) {
     this.#log = log
@@ -49,7 +51,7 @@ export class SocketBuffers implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
+    this.#checking[Symbol.dispose]()
     unsubscribe('net.server.socket', this.#onAccepted)
     unsubscribe('net.client.socket', this.#onDialled)
   }

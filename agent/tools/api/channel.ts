@@ -4,9 +4,11 @@
  * Both directions have backpressure: `send` waits for the other end, and the socket is not read while received messages wait. The agent
  * closes with 1000 when its work is done. If the work fails, it first sends `{ type: 'error', error }`, and closes with 1011.
  */
+
 import { on } from 'node:events'
 import type { WebSocket } from 'ws'
 import { AgentError } from '../../base/error.ts'
+import { every } from '../../base/loop.ts'
 import { parseJson } from '../../base/parse-json.ts'
 
 /** Longer bytes are sent as several messages. */
@@ -35,9 +37,9 @@ export class Channel<Received, Sent> implements AsyncIterable<Received | Uint8Ar
     this.#socket = socket
     this.#parse = parse
     this.#messages = on(socket, 'message', { close: ['close'], highWaterMark: WAITING_MAX })
-    const pinging = setInterval(() => socket.bufferedAmount === 0 && socket.ping(), PING_EVERY_MS).unref()
+    const pinging = every(PING_EVERY_MS, () => socket.bufferedAmount === 0 && socket.ping())
     this.closed = new Promise((resolve) => socket.once('close', resolve))
-    socket.once('close', () => clearInterval(pinging))
+    socket.once('close', () => pinging[Symbol.dispose]())
     socket.on('ping', (data) => socket.bufferedAmount < MESSAGE_BYTES_MAX && socket.pong(data))
     // An error also closes the socket, which is how a sender learns of it.
     socket.on('error', () => {})

@@ -14,6 +14,7 @@ import { parseAs } from '../../../protocols/schema.ts'
 import { onAbort, untilAborted } from '../../base/abort.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { every } from '../../base/loop.ts'
 import { hasMoreValues } from '../../base/parse-json.ts'
 import { checkedTarget } from '../../base/parse-url.ts'
 import { querystringParser } from '../http/query.ts'
@@ -399,8 +400,8 @@ class Lines {
       'x-accel-buffering': 'no',
     })
     if (!this.#isEvents || raw.destroyed) return
-    const beating = setInterval(() => raw.writableEnded || raw.writableNeedDrain || raw.write(':\n\n'), HEARTBEAT_MS)
-    raw.once('close', () => clearInterval(beating))
+    const beating = every(HEARTBEAT_MS, () => raw.writableEnded || raw.writableNeedDrain || raw.write(':\n\n'))
+    raw.once('close', () => beating[Symbol.dispose]())
   }
 }
 

@@ -15,6 +15,7 @@ import { mergeIn } from '../../base/chunks.ts'
 import { isMetadata } from '../../base/cloud-metadata.ts'
 import { decompressed } from '../../base/compression.ts'
 import { addressesOf, type DialOptions, dialBy, LookupQueue } from '../../base/lookups.ts'
+import { every } from '../../base/loop.ts'
 import { isLoopbackName, pinnedHost } from '../../base/loopback-names.ts'
 import { parseUrl } from '../../base/parse-url.ts'
 import { isMetadataName } from '../../base/reserved-names.ts'
@@ -331,13 +332,13 @@ function limitOverhead(socket: Socket): void {
   const isWatched = meters.has(socket)
   meters.set(socket, { earlierBytes: socket.bytesRead, bodyBytes: 0, pieces: 0 })
   if (isWatched || socket.destroyed) return
-  const looking = setInterval(() => {
+  const looking = every(OVERHEAD.lookMs, () => {
     const { earlierBytes, bodyBytes, pieces } = meters.get(socket) as Meter
     const costBytes = socket.bytesRead - earlierBytes + pieces * PIECE_OVERHEAD_BYTES
     if (costBytes > bodyBytes * (1 + OVERHEAD.share) + OVERHEAD.bytes)
       socket.destroy(new Error('it sends too much TLS or HTTP overhead for its data'))
-  }, OVERHEAD.lookMs).unref()
-  socket.once('close', () => clearInterval(looking))
+  })
+  socket.once('close', () => looking[Symbol.dispose]())
 }
 
 /** As it arrives, which may be long before it is read. */

@@ -8,7 +8,9 @@
  * Known gap: this needs the module tcp_diag, and a user who opens hundreds of connections a second can make it reset
  * all new ones.
  */
+
 import type { Server, Socket } from 'node:net'
+import { every } from '../../base/loop.ts'
 import { canAskAboutClients, clientState, ownerOfClient } from '../../linux/sockets/socket-owner.ts'
 import { clientsOf, endsOf } from './caller.ts'
 
@@ -42,12 +44,12 @@ export async function refuseTwins(server: Server, port: number): Promise<void> {
     return state === 'absent' || (state === 'finished' && !mayHideTwin)
   }
   for (const [ends, user] of port === 0 ? [] : clientsOf(port)) if (USUAL_CLIENT.test(ends)) note(ends, user)
-  const sweeping = setInterval(() => {
+  const sweeping = every(SWEEP.ms, () => {
     for (const [ends, entry] of entries.entries().take(SWEEP.max).toArray()) {
       entries.delete(ends)
       if (!isGone(ends, entry)) entries.set(ends, entry)
     }
-  }, SWEEP.ms).unref()
+  })
   const check = async (socket: Socket) => {
     const ends = endsOf(socket)
     if (!USUAL_CLIENT.test(ends)) return
@@ -61,5 +63,5 @@ export async function refuseTwins(server: Server, port: number): Promise<void> {
     if (!isSafe) socket.destroy()
   }
   server.prependListener('connection', (socket) => void check(socket))
-  server.once('close', () => clearInterval(sweeping))
+  server.once('close', () => sweeping[Symbol.dispose]())
 }

@@ -5,6 +5,7 @@ import { type Digest, PATHS_MAX } from '../../../../protocols/artifact/artifact.
 import { hexOf } from '../../../../protocols/hex.ts'
 import { COMPRESSIONS, type Compression, compressionOfFile, decompressed } from '../../../base/compression.ts'
 import { AgentError } from '../../../base/error.ts'
+import { Loop } from '../../../base/loop.ts'
 import { type BlobStore, TEMPORARY_PIN } from '../../../engine/content/content.ts'
 import { decodeNix32 } from '../formats/nix32.ts'
 
@@ -26,7 +27,7 @@ export class PendingNars implements Disposable {
   readonly #blobs: UploadBlobs
   /** The oldest first. */
   readonly #all = new Map<string, Upload>()
-  #timer: NodeJS.Timeout | undefined
+  readonly #sweeping = new Loop(() => this.#sweep())
   #activeMs = 0
 
   constructor(blobs: UploadBlobs) {
@@ -85,7 +86,7 @@ export class PendingNars implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearTimeout(this.#timer)
+    this.#sweeping[Symbol.dispose]()
     for (const { pin } of this.#all.values()) this.#release(pin)
     this.#all.clear()
   }
@@ -101,14 +102,13 @@ export class PendingNars implements Disposable {
 
   /** Releases expired and surplus uploads, and reschedules itself while any remain. */
   #sweep(): void {
-    clearTimeout(this.#timer)
     const isIdle = performance.now() - this.#activeMs > IDLE_MS_MAX
     for (const [oldest, { pin, sinceMs }] of this.#all) {
       if (!isIdle && this.#all.size <= UPLOADS_MAX && performance.now() - sinceMs < UPLOAD_MS_MAX) break
       this.#all.delete(oldest)
       this.#release(pin)
     }
-    if (this.#all.size > 0) this.#timer = setTimeout(() => this.#sweep(), SWEEP_MS).unref()
+    if (this.#all.size > 0) this.#sweeping.wake(SWEEP_MS)
   }
 
   /** Deletes the blob unless something else pins it. */

@@ -23,6 +23,7 @@ import {
   readChanges,
   readPart,
 } from '../../../../protocols/records/filter.ts'
+import { Loop } from '../../../base/loop.ts'
 import { Chore, gradually } from '../../../engine/catalog/chore.ts'
 import type { Nodes } from '../../../engine/catalog/nodes.ts'
 import type { Change, Records } from '../../../engine/catalog/records.ts'
@@ -94,7 +95,9 @@ export class Filters implements Disposable {
   readonly #reloading = new Set<StoreOf>()
   /** Strangers decide how often they connect. */
   readonly #reloads: Chore
-  #reloadTimer: NodeJS.Timeout | undefined
+  readonly #reloader = new Loop(() => {
+    if (this.#reloads.run(() => this.#reloadOne())) this.#reloadLater()
+  })
   #memoryBytes = 0
 
   constructor(options: FiltersOptions) {
@@ -123,7 +126,7 @@ export class Filters implements Disposable {
     this.#stopLoading()
     this.#unlisten()
     this.#unlistenPeers()
-    clearTimeout(this.#reloadTimer)
+    this.#reloader[Symbol.dispose]()
   }
 
   get memoryBytes(): number {
@@ -220,10 +223,7 @@ export class Filters implements Disposable {
   }
 
   #reloadLater(): void {
-    this.#reloadTimer ??= setTimeout(() => {
-      this.#reloadTimer = undefined
-      if (this.#reloads.run(() => this.#reloadOne())) this.#reloadLater()
-    }, this.#reloads.waitMs).unref()
+    this.#reloader.wake(this.#reloads.waitMs)
   }
 
   /** Loads one record. Returns false if no store is waiting. */

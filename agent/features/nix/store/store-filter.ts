@@ -5,6 +5,7 @@
  * The parts are rebuilt once many changes have accumulated. In between, only the changes are published, less often as
  * they grow, so a busy store costs a network about a kilobyte per second. The records are withdrawn when sharing stops.
  */
+
 import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
 import {
   CHANGES_MAX,
@@ -23,6 +24,7 @@ import {
 } from '../../../../protocols/records/filter.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { Loop } from '../../../base/loop.ts'
 import type { Records } from '../../../engine/catalog/records.ts'
 import type { StoreChange, StoreIndex } from './store-index.ts'
 import type { StoreShares } from './store-shares.ts'
@@ -62,7 +64,7 @@ export class StoreFilter implements AsyncDisposable {
   /** Running networks, by id. */
   readonly #records = new Map<string, OwnRecords>()
   readonly #unlisten: (() => void)[]
-  readonly #stopping = new AbortController()
+  readonly #publishing = new Loop((signal) => this.#publishIfDue(signal))
   /** Index changes not yet applied. */
   #changes: StoreChange[] = []
   /** The most recently built parts, encoded and decoded. */
@@ -75,9 +77,6 @@ export class StoreFilter implements AsyncDisposable {
   #rebasedMs = 0
   #publishedMs = Number.NEGATIVE_INFINITY
   #failure: string | undefined
-  #isDue = false
-  #wake: () => void = () => undefined
-  readonly #running: Promise<void>
 
   constructor(deps: Deps) {
     this.#deps = deps
@@ -88,7 +87,6 @@ export class StoreFilter implements AsyncDisposable {
       }),
       deps.shares.onChange(() => this.#due(true)),
     ]
-    this.#running = this.#run()
   }
 
   /** Registers a running network until the result is disposed. */
@@ -106,55 +104,33 @@ export class StoreFilter implements AsyncDisposable {
   /** Leaves the records in place, because this node may be back soon. */
   async [Symbol.asyncDispose](): Promise<void> {
     for (const unlisten of this.#unlisten) unlisten()
-    this.#stopping.abort()
-    this.#wake()
-    await this.#running
+    await this.#publishing[Symbol.asyncDispose]()
   }
 
   #due(isUrgent = false): void {
-    this.#isDue = true
     if (isUrgent) this.#publishedMs = Number.NEGATIVE_INFINITY
-    this.#wake()
+    this.#publishing.wake()
   }
 
-  async #run(): Promise<void> {
-    const { signal } = this.#stopping
-    while (!signal.aborted) {
-      if (!this.#isDue)
-        await new Promise<void>((resolve) => {
-          this.#wake = resolve
-        })
-      const waitMs = this.#publishedMs + this.#pauseMs() - performance.now()
-      if (waitMs > 0 && !signal.aborted) await this.#pause(waitMs)
+  async #publishIfDue(signal: AbortSignal): Promise<void> {
+    const waitMs = this.#publishedMs + this.#pauseMs() - performance.now()
+    if (waitMs > 0) return void this.#publishing.wake(waitMs)
+    try {
+      await this.#publish(signal)
+      this.#failure = undefined
+    } catch (error) {
       if (signal.aborted) return
-      if (this.#publishedMs + this.#pauseMs() > performance.now()) continue
-      this.#isDue = false
-      try {
-        await this.#publish(signal)
-        this.#failure = undefined
-      } catch (error) {
-        if (signal.aborted) return
-        this.#failure = reasonOf(error)
-        this.#deps.log.warn({ reason: this.#failure }, 'store.filter_publish_failed')
-        this.#isDue = true
-      }
-      this.#publishedMs = performance.now()
+      this.#failure = reasonOf(error)
+      this.#deps.log.warn({ reason: this.#failure }, 'store.filter_publish_failed')
+      this.#due()
     }
+    this.#publishedMs = performance.now()
   }
 
   /** The interval between publications. */
   #pauseMs(): number {
     if (this.#failure !== undefined) return RETRY_MS
     return PUBLISH_MS_MIN + ((this.#added.size + this.#gone.size) * CHANGE_BYTES) / PUBLISH_BYTES_PER_MS
-  }
-
-  /** Ends early on an urgent change. */
-  async #pause(ms: number): Promise<void> {
-    const { promise, resolve } = Promise.withResolvers<void>()
-    const timer = setTimeout(resolve, ms)
-    this.#wake = resolve
-    await promise
-    clearTimeout(timer)
   }
 
   async #publish(signal: AbortSignal): Promise<void> {

@@ -6,11 +6,14 @@
  * deletions takes a full scan, which is limited to 5 % of a core. Work yields to the event loop between slices. Uses
  * about 130 bytes per path.
  */
-import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
+
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import { filterKey } from '../../../../protocols/records/filter.ts'
 import { reasonOf } from '../../../base/error.ts'
+import { Listeners } from '../../../base/listeners.ts'
 import type { Log } from '../../../base/log.ts'
+import { every, type Loop } from '../../../base/loop.ts'
 import { hashPartOf } from '../closures.ts'
 import type { NixStore, PathInfo } from './nix-store.ts'
 import type { StoreRules } from './store-rules.ts'
@@ -55,9 +58,8 @@ export class StoreIndex implements AsyncDisposable {
   #readAgainMs = 0
   #isFaulty = false
   #isReady = false
-  readonly #listeners = new Set<(change: StoreChange) => void>()
-  #stopping = new AbortController()
-  #running: Promise<void> | undefined
+  readonly #listeners = new Listeners<[StoreChange]>()
+  #polling: Loop | undefined
 
   constructor({ store, rules, log, lookMs = POLL_MS }: Deps) {
     this.#store = store
@@ -68,16 +70,13 @@ export class StoreIndex implements AsyncDisposable {
 
   /** Starts watching the store. Idempotent. */
   start(): void {
-    if (this.#running !== undefined) return
-    this.#stopping = new AbortController()
-    this.#running = this.#follow(this.#stopping.signal)
+    this.#polling ??= every(this.#lookMs, (signal) => this.#tryPoll(signal)).wake()
   }
 
   /** Stops watching and clears the index. */
   async stop(): Promise<void> {
-    this.#stopping.abort()
-    await this.#running
-    this.#running = undefined
+    await this.#polling?.[Symbol.asyncDispose]()
+    this.#polling = undefined
     this.#forget()
     this.#byKey = new Map()
     this.#byDigest = new Map()
@@ -92,7 +91,6 @@ export class StoreIndex implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.stop()
-    this.#listeners.clear()
   }
 
   /** Whether the first full scan has completed. */
@@ -111,8 +109,7 @@ export class StoreIndex implements AsyncDisposable {
 
   /** Reports added and removed paths. Returns a function that unsubscribes. */
   onChange(listener: (change: StoreChange) => void): () => void {
-    this.#listeners.add(listener)
-    return () => this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   /** Whether a shareable NAR probably has this digest. Uses memory only, as it runs for every request. */
@@ -161,15 +158,12 @@ export class StoreIndex implements AsyncDisposable {
     this.#readAgainMs = 0
   }
 
-  async #follow(signal: AbortSignal): Promise<void> {
-    while (!signal.aborted) {
-      try {
-        await this.#poll(signal)
-        this.#isFaulty = false
-      } catch (error) {
-        if (!signal.aborted) this.#logFault(error)
-      }
-      await delay(this.#lookMs, undefined, { signal, ref: false }).catch(() => undefined)
+  async #tryPoll(signal: AbortSignal): Promise<void> {
+    try {
+      await this.#poll(signal)
+      this.#isFaulty = false
+    } catch (error) {
+      if (!signal.aborted) this.#logFault(error)
     }
   }
 
@@ -291,7 +285,7 @@ export class StoreIndex implements AsyncDisposable {
 
   #notify(change: StoreChange): void {
     if (change.added.length + change.gone.length === 0) return
-    for (const listener of this.#listeners) listener(change)
+    this.#listeners.emit(change)
   }
 
   /** Logs once until the database is readable again. */

@@ -22,8 +22,10 @@ import {
 import { onAbort, stepTimeouts, withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { backoffMs } from '../../../base/loop.ts'
 import { Deadline } from '../../../engine/content/fetch/deadline.ts'
 import { Sides } from '../../../engine/content/sides.ts'
+import { exchange } from '../../../engine/mesh/requests.ts'
 import type { Streams } from '../../../engine/mesh/streams.ts'
 import type { PublishedPath } from '../closures.ts'
 import { baseName } from '../formats/narinfo.ts'
@@ -40,8 +42,7 @@ const PATIENT_MS_MAX = 30_000
 /** The first dial may outlast the query. It continues, so that the stream is ready for later ones. */
 const OPEN_MS_MAX = 5_000
 /** Doubles with each consecutive failure. */
-const BACKOFF_MS = 15_000
-const BACKOFF_MS_MAX = 10 * 60_000
+const BACKOFF = { firstMs: 15_000, longestMs: 10 * 60_000 }
 const BACKOFFS_MAX = 1_000
 /** How long a stream stays open between queries. */
 const IDLE_MS = 10_000
@@ -269,17 +270,11 @@ export class StorePaths implements AsyncDisposable {
     const before = backoffs.get(key)
     // Several queries may fail together.
     if (before !== undefined && before.untilMs > now) return
-    const times = before?.times ?? 0
-    setLatest(
-      backoffs,
-      key,
-      { untilMs: now + Math.min(BACKOFF_MS_MAX, BACKOFF_MS * 2 ** times), times: times + 1 },
-      BACKOFFS_MAX,
-    )
+    const times = (before?.times ?? 0) + 1
+    setLatest(backoffs, key, { untilMs: now + backoffMs(BACKOFF, times), times }, BACKOFFS_MAX)
   }
 
   async #answer(stream: Stream, peerId: string, network: string, cached?: CachedPaths): Promise<void> {
-    const frames = new Frames(stream)
     using signal = stepTimeouts(QUIET_MS_MAX, this.#stopping.signal)
     let judged = { isAllowed: false, ms: Number.NEGATIVE_INFINITY }
     const mayFetch = () => {
@@ -288,14 +283,14 @@ export class StorePaths implements AsyncDisposable {
       return judged.isAllowed
     }
     try {
-      const factsOf = async (hashPart: string) => {
-        await this.#rest(frames, network)
-        return this.#factsFor(hashPart, mayFetch, network, cached)
-      }
-      await answerPaths(frames, factsOf, signal)
-      await frames.close(signal())
+      await exchange(stream, signal, (frames) => {
+        const factsOf = async (hashPart: string) => {
+          await this.#rest(frames, network)
+          return this.#factsFor(hashPart, mayFetch, network, cached)
+        }
+        return answerPaths(frames, factsOf, signal)
+      })
     } catch (error) {
-      frames.abort(error instanceof Error ? error : new Error(reasonOf(error)))
       this.#init.log.debug({ peerId, reason: reasonOf(error) }, 'store.answer_failed')
     }
   }

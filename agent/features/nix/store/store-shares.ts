@@ -2,6 +2,7 @@
  * The networks in which the user chose to share the whole Nix store, persisted in the state database. Others get only
  * published paths.
  */
+import { Listeners } from '../../../base/listeners.ts'
 import { type Database, migrate } from '../../../engine/state/database.ts'
 
 export type ShareMode = 'published' | 'store'
@@ -11,7 +12,7 @@ const SCHEMA = [`CREATE TABLE store_shares (network TEXT PRIMARY KEY) STRICT, WI
 export class StoreShares {
   readonly #db: Database
   readonly #networks: Set<string>
-  readonly #listeners = new Set<() => void>()
+  readonly #listeners = new Listeners()
 
   constructor(db: Database) {
     migrate(db, 'store-shares', SCHEMA)
@@ -40,12 +41,11 @@ export class StoreShares {
       this.#networks.delete(network)
       this.#db.prepare('DELETE FROM store_shares WHERE network = ?').run(network)
     }
-    for (const listener of this.#listeners) listener()
+    this.#listeners.emit()
   }
 
   /** Returns a function that unsubscribes. */
   onChange(listener: () => void): () => void {
-    this.#listeners.add(listener)
-    return () => this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 }

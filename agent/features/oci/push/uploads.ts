@@ -5,12 +5,14 @@
  * Anyone who may push can start and abandon any number of them. An empty upload therefore costs only a row, the least
  * recently used are dropped when there are too many, and those idle for an hour are dropped when space is needed.
  */
+
 import { randomUUID } from 'node:crypto'
 import { mkdirSync, readdirSync, rmSync, statSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import { AgentError } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { every } from '../../../base/loop.ts'
 import { type BlobStore, TEMPORARY_PIN } from '../../../engine/content/content.ts'
 import type { Blobs } from '../../../engine/content/store/blobs.ts'
 import { type Database, migrate } from '../../../engine/state/database.ts'
@@ -75,7 +77,7 @@ export class Uploads implements Disposable {
   readonly #sql
   /** Uploads that have data. */
   readonly #states = new Map<string, State>()
-  readonly #sweeping: NodeJS.Timeout
+  readonly #sweeping: Disposable
 
   /** Recovers the uploads left by an earlier process. */
   static open(init: Init): Uploads {
@@ -103,7 +105,7 @@ export class Uploads implements Disposable {
     }
     this.#recover()
     this.sweep()
-    this.#sweeping = setInterval(() => this.sweep(), SWEEP_MS).unref()
+    this.#sweeping = every(SWEEP_MS, () => this.sweep())
   }
 
   /** The number of open uploads and their total size. */
@@ -186,7 +188,7 @@ export class Uploads implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#sweeping)
+    this.#sweeping[Symbol.dispose]()
   }
 
   async #using<T>(

@@ -11,9 +11,11 @@
  *
  * A push is durable when it resolves: the bytes are written first, then its rows and pins in one transaction.
  */
+
 import { hash, randomUUID } from 'node:crypto'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import { AgentError } from '../../../base/error.ts'
+import { every } from '../../../base/loop.ts'
 import { type BlobSource, type BlobStore, TEMPORARY_PIN } from '../../../engine/content/content.ts'
 import { freshPin, imageKey, OPEN_NETWORK_ID } from '../../../engine/content/publication-key.ts'
 import { type Database, durably, transaction } from '../../../engine/state/database.ts'
@@ -81,7 +83,7 @@ export class LocalRepositories implements Repositories, Disposable {
   readonly #cached: CachedRows
   readonly #peers: Peers | undefined
   readonly #now: () => number
-  readonly #sweeping: NodeJS.Timeout
+  readonly #sweeping: Disposable
 
   constructor({ db, blobs, peers, isPrivate = () => false, now = Date.now }: Init) {
     this.#db = db
@@ -91,7 +93,7 @@ export class LocalRepositories implements Repositories, Disposable {
     this.#peers = peers
     this.#now = now
     this.sweep()
-    this.#sweeping = setInterval(() => this.sweep(), SWEEP_MS).unref()
+    this.#sweeping = every(SWEEP_MS, () => this.sweep())
   }
 
   async exists(name: RepositoryName): Promise<boolean> {
@@ -324,7 +326,7 @@ export class LocalRepositories implements Repositories, Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#sweeping)
+    this.#sweeping[Symbol.dispose]()
   }
 
   #find(

@@ -23,6 +23,7 @@ import {
 } from '../../../../protocols/oci-tag/oci-tag.ts'
 import type { SignedRecord } from '../../../../protocols/records/record.ts'
 import { parseAs, safeParseAs } from '../../../../protocols/schema.ts'
+import { Listeners } from '../../../base/listeners.ts'
 import { gradually, readInTurns } from '../../../engine/catalog/chore.ts'
 import type { Names } from '../../../engine/catalog/nodes.ts'
 import type { Change, Records } from '../../../engine/catalog/records.ts'
@@ -117,7 +118,7 @@ export class ImageTags implements Disposable {
   readonly #lastMoves: LastMoves | undefined
   readonly #mayPush: ImageTagsOptions['mayPush']
   readonly #isMember: (publisher: Uint8Array) => boolean
-  readonly #listeners = new Set<(repository: string, reference: string) => void>()
+  readonly #listeners = new Listeners<[repository: string, reference: string]>()
   readonly #stopFilling: () => void
   readonly #stop: () => void
   #stopNaming: (() => void) | undefined
@@ -159,7 +160,7 @@ export class ImageTags implements Disposable {
         const lost = body ? undefined : this.#lastMoves?.at({ publisher, name })
         const repository = body ? this.#placeOf(publisher, body) : lost?.repository
         const reference = body ? (body.tag ?? deletedBy(body)) : lost?.tag
-        if (repository && reference) for (const listener of this.#listeners) listener(repository, reference)
+        if (repository && reference) this.#listeners.emit(repository, reference)
       }
     })
     this.noteMoves()
@@ -170,7 +171,6 @@ export class ImageTags implements Disposable {
     this.#stopNaming?.()
     this.#stopNoting?.()
     this.#stop()
-    this.#listeners.clear()
   }
 
   /** The network-wide name of one of this node's repositories, and the name used in its records. */
@@ -571,8 +571,7 @@ export class ImageTags implements Disposable {
 
   /** Reports each tag whose record changes, and the digest of each deleted manifest. Returns a function that unsubscribes. */
   onChange(listener: (repository: string, reference: string) => void): () => void {
-    this.#listeners.add(listener)
-    return () => this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   #publish(body: OciTagBody, { isOptional = false } = {}): void {

@@ -33,6 +33,7 @@ import type { Blobs } from '../../../engine/content/store/blobs.ts'
 import { isWithoutRights } from '../../../engine/content/store/holds.ts'
 import { UnattendedDownloads } from '../../../engine/content/unattended-downloads.ts'
 import { peerIdOf, publisherOf } from '../../../engine/credentials/keys/peer-id.ts'
+import { exchange } from '../../../engine/mesh/requests.ts'
 import type { Streams } from '../../../engine/mesh/streams.ts'
 import { PROGRESS_BYTES_MIN } from '../../../tools/http/outbound.ts'
 import { OciError } from '../errors.ts'
@@ -404,11 +405,10 @@ export class Arrivals implements AsyncDisposable {
   }
 
   async #answer(stream: Stream, peerId: string, network: string): Promise<void> {
-    const frames = new Frames(stream)
     const { signal } = this.#stopping
     await using kept = new AsyncDisposableStack()
-    await answerArriving(frames, (request) => this.#give(request, { peerId, network, kept, signal }), signal)
-    await frames.close(signal)
+    const give = (request: ArrivingRequest) => this.#give(request, { peerId, network, kept, signal })
+    await exchange(stream, signal, (frames) => answerArriving(frames, give, signal))
   }
 
   async #give(

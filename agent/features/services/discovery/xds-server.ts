@@ -16,6 +16,7 @@ import type { Socket } from 'node:net'
 import { mergeIn } from '../../../base/chunks.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { every, Loop } from '../../../base/loop.ts'
 import { ConnectionLimit } from '../../../tools/http/connection-limit.ts'
 import type { Directory } from './directory.ts'
 import { begin, end, frame, GrpcFault, isGrpc, isOpen, messages, refuse, STATUS } from './grpc.ts'
@@ -50,14 +51,12 @@ export class XdsServer implements AsyncDisposable {
   readonly #streams = new ConnectionLimit<ServerHttp2Stream>(STREAMS_MAX)
   readonly #connections = new Set<ServerHttp2Session>()
   readonly #unsubscribe: () => void
-  #gathering: NodeJS.Timeout | undefined
+  readonly #updating = new Loop(() => this.#updateAll())
 
   constructor(directory: Directory, log: Log) {
     this.#directory = directory
     this.#log = log
-    this.#unsubscribe = directory.onChange(() => {
-      this.#gathering ??= setTimeout(() => this.#updateAll(), GATHER_MS)
-    })
+    this.#unsubscribe = directory.onChange(() => this.#updating.wake(GATHER_MS))
   }
 
   /** Takes over a connection. Any bytes already read must have been put back. */
@@ -79,7 +78,7 @@ export class XdsServer implements AsyncDisposable {
   /** Ends all streams with UNAVAILABLE, so that clients retry. */
   async [Symbol.asyncDispose](): Promise<void> {
     this.#unsubscribe()
-    clearTimeout(this.#gathering)
+    this.#updating[Symbol.dispose]()
     for (const { stream } of this.#clients) end(stream, STATUS.unavailable, 'the agent is stopping')
     for (const connection of this.#connections) connection.close()
     await new Promise<void>((resolve) => {
@@ -100,15 +99,15 @@ export class XdsServer implements AsyncDisposable {
     this.#connections.add(connection)
     connection.on('error', (error) => this.#log.debug({ reason: reasonOf(error) }, 'xds.connection_failed'))
     let isAnswered = true
-    const pings = setInterval(() => {
+    const pings = every(PING_EVERY_MS, () => {
       if (!isAnswered || connection.destroyed) return connection.destroy()
       isAnswered = false
       connection.ping((error) => {
         isAnswered = error === null
       })
-    }, PING_EVERY_MS).unref()
+    })
     connection.once('close', () => {
-      clearInterval(pings)
+      pings[Symbol.dispose]()
       this.#connections.delete(connection)
     })
   }
@@ -163,7 +162,6 @@ export class XdsServer implements AsyncDisposable {
   }
 
   #updateAll(): void {
-    this.#gathering = undefined
     for (const client of this.#clients) this.#sendUpdates(client)
   }
 

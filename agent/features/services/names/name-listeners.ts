@@ -28,6 +28,7 @@ import { OFFERS_PER_NODE_MAX } from '../../../../protocols/service/service.ts'
 import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { every } from '../../../base/loop.ts'
 import { TimeSlice } from '../../../base/slices.ts'
 import { sendTo } from '../../../base/udp.ts'
 import { endWith, reset, splice } from '../../../engine/tunnels/splice.ts'
@@ -132,7 +133,7 @@ export class NameListeners implements AsyncDisposable {
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
   readonly #slice = new TimeSlice()
   readonly #unsubscribe: () => void
-  readonly #timers: NodeJS.Timeout[]
+  readonly #loops: Disposable[]
   #isFollowing = false
   #listedPort = LISTED_PORT
   #helperTimeout: { error: unknown; atMs: number } | undefined
@@ -145,9 +146,9 @@ export class NameListeners implements AsyncDisposable {
     this.#init = init
     this.#now = init.now ?? Date.now
     this.#unsubscribe = init.services.onChange(() => this.#followSoon())
-    this.#timers = [
-      setInterval(() => void this.#enqueue(() => this.#sweep()), SWEEP_MS).unref(),
-      setInterval(() => this.#watchOwnApps(), OWN_APPS_MS).unref(),
+    this.#loops = [
+      every(SWEEP_MS, () => void this.#enqueue(() => this.#sweep())),
+      every(OWN_APPS_MS, () => this.#watchOwnApps()),
     ]
   }
 
@@ -233,7 +234,7 @@ export class NameListeners implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     this.#unsubscribe()
-    for (const timer of this.#timers) clearInterval(timer)
+    for (const loop of this.#loops) loop[Symbol.dispose]()
     this.#stopping.abort()
     for (const socket of this.#connections) reset(socket)
     await this.#work

@@ -5,11 +5,13 @@
  * probed with exponential backoff, but no less often than healthy ones. A failed client connection triggers an immediate probe, and so does a
  * client that wants an unhealthy application.
  */
+
 import { once } from 'node:events'
 import { connect, type Socket } from 'node:net'
 import { withTimeout } from '../../../base/abort.ts'
 import { reasonOf } from '../../../base/error.ts'
 import { addressesOf, dialBy } from '../../../base/lookups.ts'
+import { backoffMs, Loop } from '../../../base/loop.ts'
 import { LOCAL_HEADER } from '../tunnels/proxy-protocol.ts'
 import { metadataReason, type Place } from './own-ports.ts'
 
@@ -49,13 +51,13 @@ export class HealthCheck implements Disposable {
   #why: string | undefined
   /** Consecutive successes, or consecutive failures as a negative number. */
   #streak = 0
-  #timer: NodeJS.Timeout | undefined
+  readonly #schedule = new Loop(() => void this.probe())
   #probing: Promise<string | undefined> | undefined
 
   constructor(options: HealthOptions) {
     this.#options = options
     this.#health = options.check.kind === 'none' ? 'healthy' : 'unknown'
-    if (options.check.kind !== 'none') this.#timer = setTimeout(() => void this.probe(), 0).unref()
+    if (options.check.kind !== 'none') this.#schedule.wake()
   }
 
   get health(): Health {
@@ -74,14 +76,14 @@ export class HealthCheck implements Disposable {
 
   /** Probes immediately, or joins the running probe. Resolves with the reason if it fails. */
   probe(): Promise<string | undefined> {
-    clearTimeout(this.#timer)
+    this.#schedule.cancel()
     this.#probing ??= this.#run()
     return this.#probing
   }
 
   [Symbol.dispose](): void {
     this.#stopping.abort(new Error('the service is no longer offered'))
-    clearTimeout(this.#timer)
+    this.#schedule[Symbol.dispose]()
   }
 
   async #run(): Promise<string | undefined> {
@@ -91,7 +93,7 @@ export class HealthCheck implements Disposable {
     this.#streak = why === undefined ? Math.max(this.#streak, 0) + 1 : Math.min(this.#streak, 0) - 1
     this.#settle(why)
     if (reached !== undefined) this.#options.onPass?.(reached)
-    this.#timer = setTimeout(() => void this.probe(), this.#waitMs()).unref()
+    this.#schedule.wake(this.#waitMs())
     return why
   }
 
@@ -107,7 +109,7 @@ export class HealthCheck implements Disposable {
   #waitMs(): number {
     const { intervalMs = INTERVAL_MS, suspectMs = SUSPECT_MS } = this.#options
     const failures = -this.#streak
-    if (failures >= FAILURES_MIN) return Math.min(suspectMs * 2 ** Math.min(failures - 1, 16), intervalMs)
+    if (failures >= FAILURES_MIN) return backoffMs({ firstMs: suspectMs, longestMs: intervalMs }, failures)
     const isSettled = this.#streak >= SUCCESSES_MIN || (this.#streak === 1 && this.#health === 'healthy')
     return isSettled ? intervalMs : suspectMs
   }

@@ -7,6 +7,7 @@
  *
  * An instance whose node said goodbye or fell silent is not visible, but `away` for a while: its agent may only be restarting.
  */
+
 import type { Member } from '../../../../protocols/membership/certificate.ts'
 import type { Decision, Subject } from '../../../../protocols/membership/policy.ts'
 import { isGoodName } from '../../../../protocols/membership/words.ts'
@@ -17,6 +18,8 @@ import {
   type ServiceBody,
   serviceIn,
 } from '../../../../protocols/service/service.ts'
+import { Listeners } from '../../../base/listeners.ts'
+import { every } from '../../../base/loop.ts'
 import type { Members } from '../../../engine/catalog/members.ts'
 import type { Change, Records } from '../../../engine/catalog/records.ts'
 import { peerIdOf } from '../../../engine/credentials/keys/peer-id.ts'
@@ -74,7 +77,7 @@ export class Instances implements Disposable {
   #usable = new WeakMap<Known, boolean>()
   /** By publisher and service. */
   readonly #away = new Map<string, Known>()
-  readonly #listeners = new Set<() => void>()
+  readonly #listeners = new Listeners()
   readonly #watchers = new Set<{ service: string; listener: () => void }>()
   readonly #stop: (() => void)[]
   #isNotifying = false
@@ -89,20 +92,19 @@ export class Instances implements Disposable {
     this.#sweptMs = records.now()
     const stored = records.list(SERVICE_KIND).filter(({ name }) => isGoodName(name))
     stored.forEach(records.guard((record) => this.#store({ ...record, record, cause: 'accepted' })))
-    const timer = setInterval(() => this.#sweep(), SWEEP_MS).unref()
+    const sweeping = every(SWEEP_MS, () => this.#sweep())
     this.#stop = [
       records.onChange((changes) => {
         if (changes.map((change) => this.#apply(change)).includes(true)) this.#notify()
       }),
       members.onChange(() => this.#reevaluate()),
       membership.onChange(() => this.#reevaluate()),
-      () => clearInterval(timer),
+      () => sweeping[Symbol.dispose](),
     ]
   }
 
   [Symbol.dispose](): void {
     for (const stop of this.#stop) stop()
-    this.#listeners.clear()
     this.#wake()
   }
 
@@ -183,8 +185,7 @@ export class Instances implements Disposable {
 
   /** Calls the listener soon after any visible change except a renewal, once per batch. Returns a function that unsubscribes. */
   onChange(listener: () => void): () => void {
-    this.#listeners.add(listener)
-    return () => void this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   #knownOf(service: string, node: string | undefined): Known[] {
@@ -353,7 +354,7 @@ export class Instances implements Disposable {
     this.#isNotifying = true
     queueMicrotask(() => {
       this.#isNotifying = false
-      for (const listener of this.#listeners) listener()
+      this.#listeners.emit()
     })
   }
 }

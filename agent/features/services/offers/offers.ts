@@ -5,6 +5,7 @@
  * Offers from the configuration are not stored and last only while it lists them. An offer added by hand takes precedence. Those of
  * containers and of the agent itself are not stored either, and cannot be changed by hand.
  */
+
 import {
   makeServiceBody,
   OFFERS_PER_NODE_MAX,
@@ -13,7 +14,9 @@ import {
   type ServiceOffer,
 } from '../../../../protocols/service/service.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
+import { Listeners } from '../../../base/listeners.ts'
 import type { Log } from '../../../base/log.ts'
+import { Loop } from '../../../base/loop.ts'
 import { pinnedHost } from '../../../base/loopback-names.ts'
 import type { Records } from '../../../engine/catalog/records.ts'
 import { type Database, durably, migrate } from '../../../engine/state/database.ts'
@@ -80,8 +83,8 @@ type Entry = Settings & { health: HealthCheck; detection: HttpDetection | undefi
 export class Offers implements Disposable {
   readonly #options: OffersOptions
   readonly #offers = new Map<string, Entry>()
-  readonly #listeners = new Set<() => void>()
-  #timer: NodeJS.Timeout | undefined
+  readonly #listeners = new Listeners()
+  readonly #renewing = new Loop(() => this.#renew())
   /** It changes only at a renewal, or a new offer's could end before the next. */
   #leaseMs = LEASE_MS_MIN
 
@@ -94,8 +97,7 @@ export class Offers implements Disposable {
 
   /** Tells peers to go elsewhere at once, or else to wait for this agent to come back. */
   [Symbol.dispose](): void {
-    clearTimeout(this.#timer)
-    this.#listeners.clear()
+    this.#renewing[Symbol.dispose]()
     for (const [name, entry] of this.#offers) {
       entry.health[Symbol.dispose]()
       const offer = viewOf(entry)
@@ -124,8 +126,7 @@ export class Offers implements Disposable {
 
   /** Calls the listener when an offer is added, removed or changed. Returns a function that unsubscribes. */
   onChange(listener: () => void): () => void {
-    this.#listeners.add(listener)
-    return () => void this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   /** Adds an offer, replacing any with the same name. @throws {AgentError} `limit` */
@@ -282,19 +283,19 @@ export class Offers implements Disposable {
     this.#offers.get(name)?.health[Symbol.dispose]()
     this.#offers.delete(name)
     this.#withdraw(name)
-    for (const listener of this.#listeners) listener()
+    this.#listeners.emit()
   }
 
   #changed(name: string): void {
     this.#announce(name)
-    for (const listener of this.#listeners) listener()
+    this.#listeners.emit()
   }
 
   #renew(): void {
     const wantedMs = this.#options.instanceCount() * LEASE_MS_PER_INSTANCE
     this.#leaseMs = Math.min(Math.max(LEASE_MS_MIN, wantedMs), LEASE_MS_MAX)
     for (const name of this.#offers.keys()) this.#announce(name)
-    this.#timer = setTimeout(() => this.#renew(), this.#leaseMs / RENEWALS_PER_LEASE).unref()
+    this.#renewing.wake(this.#leaseMs / RENEWALS_PER_LEASE)
   }
 
   #announce(name: string, farewell?: Pick<ServiceBody, 'state' | 'away'>): void {

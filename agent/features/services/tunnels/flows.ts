@@ -5,6 +5,7 @@
 
 import { overflowOf } from '../../../base/largest-group.ts'
 import type { Log } from '../../../base/log.ts'
+import { every } from '../../../base/loop.ts'
 import type { AuditFields } from '../../../engine/credentials/audit/audit-events.ts'
 
 /** In each direction, so that local users cannot keep members out. An idle flow uses about 20 KB. */
@@ -65,12 +66,11 @@ export class Flows implements Disposable {
     in: { opened: 0, sentBytes: 0, receivedBytes: 0 },
     out: { opened: 0, sentBytes: 0, receivedBytes: 0 },
   }
-  readonly #timer: NodeJS.Timeout
+  readonly #checking = every(CHECK_MS, () => this.#check())
 
   constructor(audit: { append(fields: AuditFields): void }, log: Pick<Log, 'warn'>) {
     this.#audit = audit
     this.#log = log
-    this.#timer = setInterval(() => this.#check(), CHECK_MS).unref()
   }
 
   /** Holds room for an incoming tunnel while it connects to its application. Undefined if there is no room. */
@@ -112,7 +112,7 @@ export class Flows implements Disposable {
 
   /** Audits open flows too, since they end with the agent. */
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
+    this.#checking[Symbol.dispose]()
     for (const flow of this.list()) this.#closed(flow)
   }
 

@@ -4,8 +4,10 @@
  *
  * Only recently dialled members have pooled streams. A stream that is taken is replaced, and an unused one is closed before the peer times it out.
  */
+
 import type { Stream } from '@libp2p/interface'
 import { withTimeout } from '../../../base/abort.ts'
+import { Loop } from '../../../base/loop.ts'
 import { TunnelStream } from '../../../engine/tunnels/tunnel-stream.ts'
 
 /** Per member and network: about as many as a browser opens at once. */
@@ -27,7 +29,7 @@ type Member = { idle: Pooled[]; opening: number; refill: NodeJS.Timeout | undefi
 export class StreamPool implements Disposable {
   readonly #members = new Map<string, Member>()
   readonly #stopping = new AbortController()
-  #timer: NodeJS.Timeout | undefined
+  readonly #sweeping = new Loop(() => this.#sweep())
 
   /** Returns a pooled stream if there is one, and schedules a refill. */
   take(key: string, open: Opens): TunnelStream | undefined {
@@ -43,7 +45,7 @@ export class StreamPool implements Disposable {
 
   [Symbol.dispose](): void {
     this.#stopping.abort(new Error('the agent is stopping'))
-    clearInterval(this.#timer)
+    this.#sweeping[Symbol.dispose]()
     for (const { idle } of this.#members.values()) for (const { stream } of idle) stream.destroy()
     this.#members.clear()
   }
@@ -53,7 +55,7 @@ export class StreamPool implements Disposable {
     if (!this.#members.has(key) && this.#members.size >= MEMBERS_MAX) return
     const member = this.#members.get(key) ?? { idle: [], opening: 0, refill: undefined }
     this.#members.set(key, member)
-    this.#timer ??= setInterval(() => this.#sweep(), CHECK_MS).unref()
+    this.#sweeping.wake(CHECK_MS)
     member.refill ??= setTimeout(() => {
       member.refill = undefined
       while (!this.#stopping.signal.aborted && member.idle.length + member.opening < IDLE_STREAMS_MAX)
@@ -84,9 +86,7 @@ export class StreamPool implements Disposable {
       const isUsed = member.idle.length > 0 || member.opening > 0 || member.refill !== undefined
       if (!isUsed) this.#members.delete(key)
     }
-    if (this.#members.size > 0) return
-    clearInterval(this.#timer)
-    this.#timer = undefined
+    if (this.#members.size > 0) this.#sweeping.wake(CHECK_MS)
   }
 }
 

@@ -8,7 +8,7 @@ import { until } from '../../../support/agents.ts'
 import { TcpServer } from '../../features/services/fake-services.ts'
 
 it('probes a half-closed client, keeps it while it lives, and resets the tunnel once it is gone', async () => {
-  vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
+  vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout'] })
   onTestFinished(() => void vi.useRealTimers())
   const accepted = Promise.withResolvers<Socket>()
   await using server = await TcpServer.start(accepted.resolve)
@@ -45,7 +45,7 @@ it.each([0, 1, 2, 3])('closes a socket that is reset %i ticks after its end', as
 })
 
 it('gives a slow tunnel time to deliver what an application sent before it went', async () => {
-  vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
+  vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout'] })
   onTestFinished(() => void vi.useRealTimers())
   const accepted = Promise.withResolvers<Socket>()
   await using server = await TcpServer.start(accepted.resolve)

@@ -71,9 +71,10 @@ it('the HTTP server refuses the ends of a connection that it found open at its s
   const localPort = first.remotePort ?? 0
   former.close()
   // Keeps the sweep from noticing that the earlier client has gone.
-  vi.useFakeTimers({ toFake: ['setInterval'] })
+  vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout'] })
   onTestFinished(() => void vi.useRealTimers())
   await using server = await HttpServer.start({ host, port }, () => undefined, pino({ level: 'silent' }))
+  vi.useRealTimers()
   earlier.stdin.end()
   await once(earlier, 'exit')
 

@@ -173,7 +173,7 @@ describe('a name', () => {
   })
 
   it('follows the ports of the service, and is given back when nobody has used it for an hour', async () => {
-    vi.useFakeTimers({ toFake: ['setInterval'] })
+    vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout'] })
     const listeners = start()
     const address = await addressOf(listeners)
     expect(await knock(address)).toBe('echo')
@@ -193,7 +193,7 @@ describe('a name', () => {
   })
 
   it('that is withdrawn refuses connections for as long as programs try it, so that nobody else answers them', async () => {
-    vi.useFakeTimers({ toFake: ['setInterval'] })
+    vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout'] })
     const listeners = start()
     const address = await addressOf(listeners)
     const passes = (ms: number) => {

@@ -23,7 +23,7 @@ function offering(more: Partial<Offering> = {}): Offering {
 
 /** A node's store with the view of it, in a network whose members and policy are what they are said to be. */
 function makeNode() {
-  if (!vi.isFakeTimers()) vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
+  if (!vi.isFakeTimers()) vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout'] })
   const store = makeStore()
   const state = {
     grants: ALL,
