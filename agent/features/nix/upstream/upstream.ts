@@ -8,11 +8,12 @@
  */
 
 import { performance } from 'node:perf_hooks'
-import { setTimeout as delay } from 'node:timers/promises'
 import { AgentError, reasonOf } from '../../../base/error.ts'
+import { backoffMs } from '../../../base/loop.ts'
 import { parseUrl } from '../../../base/parse-url.ts'
 import { seemsToHaveToken } from '../../../tools/config/url-token.ts'
-import { type OutboundRequest, type OutboundResponse, PROGRESS_BYTES_MIN, send } from '../../../tools/http/outbound.ts'
+import { type DownloadRequest, type Retries, resumed, StatusError, sendFrom } from '../../../tools/http/download.ts'
+import type { OutboundResponse } from '../../../tools/http/outbound.ts'
 import { type ForeignNarinfo, NARINFO_BYTES_MAX } from '../formats/narinfo.ts'
 import { AnswerClock } from './answer-clock.ts'
 import type { Netrc } from './netrc.ts'
@@ -28,15 +29,11 @@ const OWN_SHARE_MAX = 0.7
 /** Failures in a row. */
 const FAILURES_MAX = 3
 /** The suspension doubles with each failed probe, up to the maximum. */
-const REST_MS = 15_000
-const REST_MS_MAX = 10 * 60_000
+const REST = { firstMs: 15_000, longestMs: 10 * 60_000 }
 /** How long other caches are preferred after a download has failed. */
 const UNRELIABLE_MS = 60_000
-/** Attempts at a NAR without progress, and the first pause between them, which doubles. Both as in Nix. */
-const ATTEMPTS_MAX = 5
-const PAUSE_MS = 250
-/** A longer Retry-After is shortened, because Nix is waiting. */
-const PAUSE_MS_MAX = 10_000
+/** The attempts at a NAR and the first pause are as in Nix. The longest pause is short, because Nix is waiting. */
+const RETRIES = { attemptsMax: 5, firstMs: 250, longestMs: 10_000 }
 /** As in Nix. Some object stores return 403 for missing objects. */
 const ABSENT_STATUSES = new Set([403, 404, 410])
 const LOGIN_REFUSED = 'it needs valid credentials in `netrc_file` (HTTP 401)'
@@ -65,12 +62,13 @@ export class Upstream implements Disposable {
   readonly #slowMs: number
   readonly #clock: AnswerClock
   readonly #quietMs: number | undefined
-  readonly #pauseMs: number
+  readonly #retries: Retries
   readonly #stopping = new AbortController()
   /** Aborts all pending narinfo requests when the cache is suspended. */
   #waiting = new AbortController()
   #failures = 0
-  #restMs = REST_MS
+  /** Suspensions in a row. */
+  #rests = 0
   #restsUntil = 0
   #unreliableUntil = Number.NEGATIVE_INFINITY
   #isTrying = false
@@ -91,7 +89,7 @@ export class Upstream implements Disposable {
     this.#slowMs = slowMs ?? SLOW_MS
     this.#clock = new AnswerClock(connectMs ?? CONNECT_MS_MAX)
     this.#quietMs = quietMs
-    this.#pauseMs = pauseMs ?? PAUSE_MS
+    this.#retries = { ...RETRIES, firstMs: pauseMs ?? RETRIES.firstMs }
   }
 
   get state(): UpstreamState {
@@ -138,30 +136,24 @@ export class Upstream implements Disposable {
     const target = parseUrl(url, this.url)
     if (target?.origin !== new URL(this.url).origin)
       throw new AgentError('corrupt', `its NAR is on another host, ${target?.origin ?? 'which is not valid'}`)
-    let at = 0
-    for (let failures = 0; ;) {
-      const before = at
-      try {
-        for await (const chunk of this.#part(target, at, compression !== 'none', signal, withLogin)) {
-          at += chunk.byteLength
-          yield chunk
-        }
-        return
-      } catch (error) {
-        signal.throwIfAborted()
-        if (error instanceof AgentError && error.code === 'not-found') throw error
-        const hasAdvanced = at - before >= PROGRESS_BYTES_MIN
-        if (hasAdvanced) failures = 0
-        if (++failures >= ATTEMPTS_MAX || this.#stopping.signal.aborted) {
-          // This does not suspend the cache: any local user can ask for a NAR that it fails to serve.
-          this.#unreliableUntil = this.#now() + UNRELIABLE_MS
-          throw new AgentError('failed', `${this.host} failed to serve the NAR: ${reasonOf(error)}`, { cause: error })
-        }
-        if (hasAdvanced) continue
-        const { retryAfterMs = 0 } = error as { retryAfterMs?: number }
-        const pauseMs = Math.max(this.#pauseMs * 2 ** (failures - 1), retryAfterMs)
-        await delay(Math.min(pauseMs, PAUSE_MS_MAX), undefined, { signal })
-      }
+    const stopping = this.#stopping.signal
+    const request = {
+      quietMs: this.#quietMs,
+      isCompressed: compression !== 'none',
+      signal: AbortSignal.any([signal, stopping]),
+    }
+    try {
+      yield* resumed((from) => this.#part(target, { ...request, from }, withLogin), {
+        retries: this.#retries,
+        isFinal: (error) => isAbsent(error) || stopping.aborted,
+        signal,
+      })
+    } catch (error) {
+      signal.throwIfAborted()
+      if (isAbsent(error)) throw error
+      // This does not suspend the cache: any local user can ask for a NAR that it fails to serve.
+      this.#unreliableUntil = this.#now() + UNRELIABLE_MS
+      throw new AgentError('failed', `${this.host} failed to serve the NAR: ${reasonOf(error)}`, { cause: error })
     }
   }
 
@@ -169,29 +161,12 @@ export class Upstream implements Disposable {
     this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
   }
 
-  async *#part(
-    target: URL,
-    at: number,
-    isCompressed: boolean,
-    signal: AbortSignal,
-    withLogin: boolean,
-  ): AsyncGenerator<Uint8Array> {
-    const limited = AbortSignal.any([signal, this.#stopping.signal])
-    const get = (headers: Record<string, string>) =>
-      this.#send(target, { headers, quietMs: this.#quietMs, isCompressed, signal: limited }, withLogin)
-    let response = await get(at > 0 ? { range: `bytes=${at}-` } : {})
-    // A range counts encoded bytes, but `at` counts decoded ones.
-    if (response.status === 416 || (response.status === 206 && response.headers['content-encoding'] !== undefined)) {
-      response.discard()
-      response = await get({})
-    }
+  async *#part(target: URL, request: DownloadRequest, withLogin: boolean): AsyncGenerator<Uint8Array> {
+    const response = await this.#send(target, request, withLogin)
     if (!response.ok) response.discard()
     if (ABSENT_STATUSES.has(response.status)) throw new AgentError('not-found', `${this.host} no longer has the NAR`)
-    if (!response.ok) {
-      const retryAfterMs = 1_000 * (Number(response.headers['retry-after']) || 0)
-      throw Object.assign(new Error(`HTTP ${response.status}`), { retryAfterMs })
-    }
-    yield* response.body(at)
+    if (!response.ok) throw new StatusError(response)
+    yield* response.body(request.from)
     this.#succeeded()
   }
 
@@ -231,9 +206,9 @@ export class Upstream implements Disposable {
   }
 
   /** Sends credentials without waiting for a challenge, as Nix does. Callers ensure that the URL has the cache's origin. */
-  async #send(url: URL, request: OutboundRequest, withLogin: boolean): Promise<OutboundResponse> {
+  async #send(url: URL, request: DownloadRequest, withLogin: boolean): Promise<OutboundResponse> {
     const authorization = withLogin ? await this.#netrc?.authorization(url.hostname) : undefined
-    return await send(url, { ...request, headers: { ...request.headers, ...(authorization && { authorization }) } })
+    return await sendFrom(url, { ...request, headers: authorization ? { authorization } : {} })
   }
 
   /** Probes the cache in the background. */
@@ -244,22 +219,28 @@ export class Upstream implements Disposable {
       .catch(() => undefined)
       .finally(() => {
         this.#isTrying = false
-        if (this.state === 'well') return
-        this.#restMs = Math.min(2 * this.#restMs, REST_MS_MAX)
-        this.#restsUntil = this.#now() + this.#restMs
+        if (this.state === 'resting') this.#rest()
       })
   }
 
   #succeeded(): void {
     this.#failures = 0
-    this.#restMs = REST_MS
+    this.#rests = 0
+  }
+
+  #rest(): void {
+    this.#restsUntil = this.#now() + backoffMs(REST, ++this.#rests)
   }
 
   #failed(reason: string): void {
     this.#reason = reason
     if (++this.#failures !== FAILURES_MAX) return
-    this.#restsUntil = this.#now() + this.#restMs
+    this.#rest()
     this.#waiting.abort(new AgentError('failed', reason))
     this.#waiting = new AbortController()
   }
+}
+
+function isAbsent(error: unknown): boolean {
+  return error instanceof AgentError && error.code === 'not-found'
 }

@@ -35,7 +35,7 @@ import { UnattendedDownloads } from '../../../engine/content/unattended-download
 import { peerIdOf, publisherOf } from '../../../engine/credentials/keys/peer-id.ts'
 import { exchange } from '../../../engine/mesh/requests.ts'
 import type { Streams } from '../../../engine/mesh/streams.ts'
-import { PROGRESS_BYTES_MIN } from '../../../tools/http/outbound.ts'
+import { resumed } from '../../../tools/http/download.ts'
 import { OciError } from '../errors.ts'
 
 /** Followers per blob: a node sends this many copies while receiving one. */
@@ -44,8 +44,8 @@ const FOLLOWERS_OF_ONE_MAX = 2
 const ASKED_MAX = 8
 /** Idle timeout when following a member. */
 const QUIET_MS_MAX = 20_000
-/** Consecutive source failures without progress. After the second, only the upstream is tried. */
-const FAILURES_MAX = 4
+/** After the second failure, only the upstream is tried. The registry client makes its own pauses. */
+const RETRIES = { attemptsMax: 4, firstMs: 0, longestMs: 0 }
 /** Each stream has up to 256 KiB in flight. */
 const STREAMS_MAX = 32
 /** How long to use only the upstream after a hash mismatch or a slow member. */
@@ -309,32 +309,17 @@ export class Arrivals implements AsyncDisposable {
       this.#leaving(arrival.followed, wanted),
       () => !arrival.isFollowing,
     )
-    let at = 0
-    for (let failures = 0; at < sizeBytes;) {
-      const before = at
-      try {
-        const isAlone = failures > 1 || (before === 0 && first === undefined) || this.#isSpoilt(digest)
-        for await (const chunk of this.#source(arrival, wanted, {
-          at,
-          first: before === 0 ? first : undefined,
-          isAlone,
-          watch,
-        })) {
-          at += chunk.byteLength
-          if (at > sizeBytes) throw new AgentError('corrupt', `the blob exceeds the declared ${sizeBytes} bytes`)
-          yield chunk
-        }
-        if (at < sizeBytes) throw new AgentError('failed', 'it ended early')
-      } catch (error) {
-        arrival.signal.throwIfAborted()
-        if (error instanceof AgentError && (error.code === 'not-found' || error.code === 'not-allowed')) throw error
-        // The registry is busy, and asking again at once would make that worse.
-        if (error instanceof OciError && (error.status === 429 || error.status === 503)) throw error
-        failures = at - before >= PROGRESS_BYTES_MIN ? 1 : failures + 1
-        this.#init.log.debug({ digest, at, reason: reasonOf(error) }, 'image.source_failed')
-        if (failures >= FAILURES_MAX) throw error
-      }
+    const read = (at: number, failures: number) => {
+      const isAlone = failures > 1 || (at === 0 && first === undefined) || this.#isSpoilt(digest)
+      return this.#source(arrival, wanted, { at, first: at === 0 ? first : undefined, isAlone, watch })
     }
+    yield* resumed(read, {
+      retries: RETRIES,
+      sizeBytes,
+      isFinal,
+      onFailure: (error, at) => this.#init.log.debug({ digest, at, reason: reasonOf(error) }, 'image.source_failed'),
+      signal: arrival.signal,
+    })
   }
 
   async *#source(
@@ -456,6 +441,12 @@ export class Arrivals implements AsyncDisposable {
   #isSpoilt(digest: Digest): boolean {
     return (this.#spoilt.get(digest) ?? 0) > performance.now()
   }
+}
+
+function isFinal(error: unknown): boolean {
+  // Asking a busy registry again at once would make its overload worse.
+  const isBusy = error instanceof OciError && (error.status === 429 || error.status === 503)
+  return isBusy || (error instanceof AgentError && (error.code === 'not-found' || error.code === 'not-allowed'))
 }
 
 function registryOf(repository: string): string {

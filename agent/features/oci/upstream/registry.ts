@@ -6,7 +6,6 @@
  * After several consecutive failures the registry is probed. If that fails too, it is suspended for a while, and requests fail immediately.
  */
 
-import { setTimeout as delay } from 'node:timers/promises'
 import { z } from 'zod'
 import { safeParseAs } from '../../../../protocols/schema.ts'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
@@ -17,7 +16,8 @@ import { parseJson } from '../../../base/parse-json.ts'
 import { parseUrl } from '../../../base/parse-url.ts'
 import { isService } from '../../../tools/config/paths.ts'
 import { seemsToHaveToken } from '../../../tools/config/url-token.ts'
-import { type OutboundRequest, type OutboundResponse, send } from '../../../tools/http/outbound.ts'
+import { BUSY_STATUSES, type Retries, retryAfterMsOf, sendWithRetries } from '../../../tools/http/download.ts'
+import { type OutboundResponse, send } from '../../../tools/http/outbound.ts'
 import { OciError } from '../errors.ts'
 import { OCI_KEYS } from '../keys.ts'
 import { MANIFEST_BYTES_MAX, VALUES_MAX } from '../manifests.ts'
@@ -39,13 +39,8 @@ const ANSWER_MS_MAX = 15_000
 const FAILURES_MAX = 3
 const REST_MS = 15_000
 const PROBE_MS_MAX = 5_000
-/** What a registry's load balancer answers during a restart or an overload. */
-const RETRIED_STATUSES = new Set([502, 503, 504])
-/** Attempts at one request, and the first pause between them, which doubles. */
-const ATTEMPTS_MAX = 4
-const PAUSE_MS = 250
-/** A longer Retry-After is left to the client. */
-const PAUSE_MS_MAX = 2_000
+/** For one request. A longer Retry-After is left to the client. */
+const RETRIES = { attemptsMax: 4, firstMs: 250, longestMs: 2_000 }
 /** Tokens are renewed this long before they expire. */
 const TOKEN_SPARE_MS = 10_000
 /** The token specification's default lifetime. */
@@ -104,7 +99,13 @@ export type RegistryManifest = {
 export type ReferrerList = { descriptors: Descriptor[]; isComplete: boolean }
 
 type Token = { header: string | undefined; isPrivate: boolean; untilMs: number }
-type RegistryRequest = { path: string; method?: 'GET' | 'HEAD'; headers?: Record<string, string>; signal: AbortSignal }
+type RegistryRequest = {
+  path: string
+  method?: 'GET' | 'HEAD'
+  headers?: Record<string, string>
+  from?: number
+  signal: AbortSignal
+}
 
 export class UpstreamRegistry {
   readonly prefix: string
@@ -116,7 +117,7 @@ export class UpstreamRegistry {
   readonly #onPrivate: RegistryInit['onPrivate']
   readonly #log: Log
   readonly #now: () => number
-  readonly #pauseMs: number
+  readonly #retries: Retries
   /** By repository. */
   readonly #tokens = new Map<RepositoryPath, Token>()
   #failures = 0
@@ -126,7 +127,7 @@ export class UpstreamRegistry {
   #served: { repository: RepositoryPath; path: string } | undefined
   #probing: Promise<void> | undefined
 
-  constructor({ url, prefix, auth, onPrivate, log, now = () => performance.now(), pauseMs = PAUSE_MS }: RegistryInit) {
+  constructor({ url, prefix, auth, onPrivate, log, now = () => performance.now(), pauseMs }: RegistryInit) {
     const { host, href } = new URL(url)
     this.prefix = prefix
     this.host = host
@@ -136,7 +137,7 @@ export class UpstreamRegistry {
     this.#onPrivate = onPrivate
     this.#log = log
     this.#now = now
-    this.#pauseMs = pauseMs
+    this.#retries = { ...RETRIES, firstMs: pauseMs ?? RETRIES.firstMs }
   }
 
   /** Why the registry is currently suspended, if it is. */
@@ -191,8 +192,7 @@ export class UpstreamRegistry {
   /** From an offset to the end. @throws {AgentError} `not-found`, `failed`, `not-allowed` */
   async *blob(path: RepositoryPath, digest: OciDigest, from: number, signal: AbortSignal): AsyncGenerator<Uint8Array> {
     try {
-      const headers = from > 0 ? { range: `bytes=${from}-` } : {}
-      const answer = await this.#ask(path, { path: `blobs/${digest}`, headers, signal })
+      const answer = await this.#ask(path, { path: `blobs/${digest}`, from, signal })
       if (answer === undefined) throw new AgentError('not-found', `${this.#described} does not have the blob ${digest}`)
       yield* answer.response.body(from)
     } catch (error) {
@@ -342,31 +342,18 @@ export class UpstreamRegistry {
     })
   }
 
-  async #sendWithRetries(url: URL, request: OutboundRequest): Promise<OutboundResponse> {
-    for (let attempt = 1; ; attempt++) {
-      const response = await send(url, request)
-      if (!RETRIED_STATUSES.has(response.status) || attempt === ATTEMPTS_MAX) return response
-      const pauseMs = Math.max(this.#pauseMs * 2 ** (attempt - 1), retryAfterMsOf(response) ?? 0)
-      if (pauseMs > PAUSE_MS_MAX) return response
-      response.discard()
-      await delay(pauseMs, undefined, { signal: request.signal })
-    }
-  }
-
   #send(
     repository: RepositoryPath,
     request: RegistryRequest,
     token: Token | undefined,
     signal: AbortSignal,
   ): Promise<OutboundResponse> {
-    const { path, method = 'GET', headers = {} } = request
+    const { path, method = 'GET', headers = {}, from = 0 } = request
     // The response deadline must not apply to blob bodies, which have an idle timeout.
     const limited = method === 'GET' && path.startsWith('blobs/') ? request.signal : signal
-    return this.#sendWithRetries(new URL(`${this.url}/v2/${repository}/${path}`), {
-      method,
-      headers: { ...headers, ...(token?.header !== undefined && { authorization: token.header }) },
-      signal: limited,
-    })
+    const url = new URL(`${this.url}/v2/${repository}/${path}`)
+    const authorized = { ...headers, ...(token?.header !== undefined && { authorization: token.header }) }
+    return sendWithRetries(url, { method, headers: authorized, from, signal: limited }, this.#retries)
   }
 
   #tokenFor(repository: RepositoryPath): Token | undefined {
@@ -415,10 +402,10 @@ export class UpstreamRegistry {
     if (service !== undefined) url.searchParams.set('service', service)
     url.searchParams.set('scope', scope)
     const headers = basic === undefined ? {} : { authorization: basic }
-    const response = await this.#sendWithRetries(url, { signal, headers, namedBy: new URL(this.url) })
+    const response = await sendWithRetries(url, { signal, headers, namedBy: new URL(this.url) }, this.#retries)
     if (!response.ok) {
       response.discard()
-      if (response.status === 429 || RETRIED_STATUSES.has(response.status)) throw this.#errorFor(response)
+      if (response.status === 429 || BUSY_STATUSES.has(response.status)) throw this.#errorFor(response)
       this.#log.debug({ registry: this.prefix, status: response.status }, 'registry.token_failed')
       return undefined
     }
@@ -503,13 +490,6 @@ function tagsIn(bytes: Uint8Array): Tag[] {
   } catch (cause) {
     throw badGateway(`the registry's list of tags is invalid: ${reasonOf(cause)}`, cause)
   }
-}
-
-/** Retry-After is a number of seconds or a date. */
-function retryAfterMsOf({ headers }: OutboundResponse): number | undefined {
-  const text = headers['retry-after'] ?? ''
-  const ms = /^\d{1,9}$/.test(text) ? 1_000 * Number(text) : Date.parse(text) - Date.now()
-  return ms >= 0 ? ms : undefined
 }
 
 function badGateway(message: string, cause: unknown): OciError {
