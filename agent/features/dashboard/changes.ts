@@ -52,7 +52,7 @@ export class Changes {
     const reader = caller.kind === 'local' ? this.#local : this.#remote
     while (!signal.aborted) {
       for (const watch of watches) {
-        const change = await reader.changeOf(watch, caller.kind === 'member' ? caller.peerId : caller.kind, signal)
+        const change = await reader.changeOf(watch, signal)
         if (change !== undefined) yield change
       }
       await pause(PAUSE_MS, signal)
@@ -60,24 +60,12 @@ export class Changes {
   }
 }
 
-/** Each caller has at most one read waiting, however many streams it opens. */
+/** Runs reads in turn. Each stream has at most one read waiting. */
 class Reader {
   readonly #turns = new Turns()
-  readonly #callers = new Map<string, { turns: Turns; waiting: number }>()
   readonly #budget = new CpuBudget(CPU_SHARE)
 
-  async changeOf(watch: Watch, caller: string, signal: AbortSignal): Promise<Change | undefined> {
-    const own = this.#callers.get(caller) ?? { turns: new Turns(), waiting: 0 }
-    this.#callers.set(caller, own)
-    own.waiting++
-    try {
-      return await own.turns.take(() => this.#read(watch, signal))
-    } finally {
-      if (--own.waiting === 0) this.#callers.delete(caller)
-    }
-  }
-
-  #read(watch: Watch, signal: AbortSignal): Promise<Change | undefined> {
+  changeOf(watch: Watch, signal: AbortSignal): Promise<Change | undefined> {
     return this.#turns.take(async () => {
       await pause(this.#budget.waitMs, signal)
       if (signal.aborted) return undefined

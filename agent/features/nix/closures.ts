@@ -22,7 +22,7 @@ import { hexOf } from '../../../protocols/hex.ts'
 import { untilAborted, withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
 import { Recent } from '../../base/recent.ts'
-import { SlotsByPeer } from '../../base/slots.ts'
+import { Slots } from '../../base/slots.ts'
 import type { BlobFetcher, BlobHolder, Sources } from '../../engine/content/content.ts'
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
 import { Sides, sideOf } from '../../engine/content/sides.ts'
@@ -43,10 +43,8 @@ const LOADED_BYTES_MAX = 50_000 * PATH_BYTES
 const PENDING_MAX = 256
 /** One stranger's share of them: as many as one lookup tries. */
 const LOADS_PER_STRANGER_MAX = 16
-/** A member's: Nix may want paths from many of its closures at once. */
-const LOADS_PER_MEMBER_MAX = 64
-/** Loads that have their blobs in memory, up to 8 MiB each: of one publisher, and of all. */
-const IN_MEMORY_MAX = { each: 2, all: 8 }
+/** Loads that have their blobs in memory, up to 8 MiB each. */
+const IN_MEMORY_MAX = 8
 /** Of the CPU time, for decoding manifests. One can take 700 ms. */
 const SHARE = { open: 0.1, known: 0.1, closed: 0.5 }
 
@@ -132,8 +130,8 @@ export class Closures implements AsyncDisposable {
   /** By `pendingKeyOf`. */
   readonly #pending = new Sides(() => new Map<string, Pending>())
   readonly #pendingOfKnown = new Map<string, Pending>()
-  readonly #slots = new Sides(() => new SlotsByPeer(IN_MEMORY_MAX.each, IN_MEMORY_MAX.all))
-  readonly #slotsOfKnown = new SlotsByPeer(IN_MEMORY_MAX.each, IN_MEMORY_MAX.all)
+  readonly #slots = new Sides(() => new Slots(IN_MEMORY_MAX))
+  readonly #slotsOfKnown = new Slots(IN_MEMORY_MAX)
 
   constructor(deps: Deps) {
     this.#deps = deps
@@ -173,8 +171,8 @@ export class Closures implements AsyncDisposable {
     if (pending && (pending.failedAt === undefined || this.#now() - pending.failedAt < RETRY_MS)) {
       return untilAborted(pending.loading, signal)
     }
-    const running = runningOf(this.#pendingFor(wanted), wanted.peerId)
-    if (wanted.network === OPEN_NETWORK_ID || running.length < LOADS_PER_MEMBER_MAX)
+    const running = runningOf(this.#pendingFor(wanted))
+    if (wanted.network === OPEN_NETWORK_ID || running.length < PENDING_MAX)
       return untilAborted(this.#start(wanted), signal)
     // A member's load waits for its turn, since Nix would remember a miss.
     await untilAborted(Promise.race(running.map(({ loading }) => loading.catch(() => undefined))), signal)
@@ -196,7 +194,10 @@ export class Closures implements AsyncDisposable {
     const { peerId, network } = wanted
     const key = pendingKeyOf(wanted)
     const pending = this.#pendingFor(wanted)
-    if (network === OPEN_NETWORK_ID && runningOf(pending, peerId).length >= LOADS_PER_STRANGER_MAX)
+    if (
+      network === OPEN_NETWORK_ID &&
+      runningOf(pending).filter((one) => one.peerId === peerId).length >= LOADS_PER_STRANGER_MAX
+    )
       throw new AgentError('limit', `${LOADS_PER_STRANGER_MAX} of its manifests are already being fetched`)
     makeRoom(pending)
     const loading = this.#fetch(wanted)
@@ -218,14 +219,14 @@ export class Closures implements AsyncDisposable {
   }
 
   async #fetch(wanted: Wanted): Promise<PublishedClosure> {
-    const { body, network, peerId, tier } = wanted
+    const { body, network, tier } = wanted
     const signal = withTimeout(LOAD_MS_MAX, this.#stopping.signal)
     const [readManifest, readSignatures] = await Promise.all([
       this.#fetchBlob(blobOf(body.cid).digest, wanted, signal),
       this.#fetchBlob(blobOf(body.signatures).digest, wanted, signal),
     ])
     using slot = new DisposableStack()
-    slot.defer(await (tier === undefined ? this.#slots.of(network) : this.#slotsOfKnown).take(peerId, signal))
+    slot.defer(await (tier === undefined ? this.#slots.of(network) : this.#slotsOfKnown).take(signal))
     const [manifestBytes, signatureBytes] = await Promise.all([readManifest(), readSignatures()])
     const budget = this.#budgets[network === OPEN_NETWORK_ID && tier !== undefined ? 'known' : sideOf(network)]
     while (budget.waitMs > 0) await delay(budget.waitMs, undefined, { signal })
@@ -276,8 +277,8 @@ function copyOf(error: unknown): Error {
   return new AgentError(code, reasonOf(error), next === undefined ? {} : { next })
 }
 
-function runningOf(pending: ReadonlyMap<string, Pending>, publisher: string): Pending[] {
-  return [...pending.values()].filter(({ peerId, failedAt }) => peerId === publisher && failedAt === undefined)
+function runningOf(pending: ReadonlyMap<string, Pending>): Pending[] {
+  return [...pending.values()].filter(({ failedAt }) => failedAt === undefined)
 }
 
 /** Evicts the oldest failure. Throws if every entry is still loading. */

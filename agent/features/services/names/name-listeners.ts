@@ -24,7 +24,6 @@ import { randomInt } from 'node:crypto'
 import { createSocket, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import type { Socket } from 'node:net'
-import { OFFERS_PER_NODE_MAX } from '../../../../protocols/service/service.ts'
 import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
@@ -52,10 +51,10 @@ const SWEEP_MS = 60_000
 const OWN_APPS_MS = 1_000
 /** The time of last use is written to disk at this interval, not for every query. */
 const NOTE_EVERY_MS = 5 * 60_000
-/** Bounds file descriptors. Further names remain reachable through the proxy. See #payerOf for how they are shared. */
+/** Bounds file descriptors. Further names remain reachable through the proxy. */
 const NAMES_MAX = 2_048
-/** Two names for each of its services, and as many again for withdrawn ones, which are held too. */
-const NAMES_PER_MEMBER_MAX = 4 * OFFERS_PER_NODE_MAX
+/** Discovery lists whole networks, and must leave room for lookups. */
+const LISTED_MAX = NAMES_MAX / 2
 /** How long `agent status` warns of a name for which there was no room. */
 const CROWDED_MS = 5 * 60_000
 /** Distinct ports per name and member within HOLD_MS. Allows for an application that picks a new port at each start. */
@@ -82,7 +81,7 @@ type Cause = 'lookup' | 'change'
 type Entry = {
   readonly name: string
   readonly target: Target
-  /** The member whose share it counts towards. */
+  /** A member that offers the name: see name-addresses.ts. */
   readonly payer: string
   readonly address: string
   listeners: Map<string, Listener>
@@ -186,7 +185,7 @@ export class NameListeners implements AsyncDisposable {
     const known = this.#entries.get(name)
     const entry = known ?? (await this.#enqueue(() => this.#add(name, resolved, this.#now(), 'lookup')))
     if (entry === undefined) {
-      const reason = `${serviceName(resolved)} has no address: too many names of its member or network were used in the last hour`
+      const reason = `${serviceName(resolved)} has no address: too many names were used in the last hour`
       this.#crowded = { fault: { name, port: 0, code: 'failed', reason }, atMs: this.#now() }
       return { fault: reason }
     }
@@ -282,8 +281,8 @@ export class NameListeners implements AsyncDisposable {
   async #add(name: string, resolved: Resolved, usedMs: number, cause: Cause): Promise<Entry | undefined> {
     const known = this.#entries.get(name)
     if (known !== undefined) return known
-    const payer = this.#payerOf(name, resolved)
-    if (payer === undefined) return undefined
+    const payer = resolved.instances[0]?.peerId
+    if (payer === undefined || !this.#hasRoomFor(name)) return undefined
     const { network, service, node } = resolved
     const target = { network, service, ...(node !== undefined && { node }) }
     const address = this.#init.addresses.use(name, usedMs, { network, payer })
@@ -305,17 +304,9 @@ export class NameListeners implements AsyncDisposable {
     return entry
   }
 
-  /**
-   * A member that offers the name and has room for it. A network's listed names, like those that were looked up, may take only as much room as they
-   * leave free, so that neither shuts out the other, or another network.
-   */
-  #payerOf(name: string, { network, instances }: Resolved): string | undefined {
-    const alike = [...this.#entries.values()].filter(
-      (one) => one.target.network === network && isListed(one.name) === isListed(name),
-    )
-    if (alike.length >= NAMES_MAX - this.#entries.size) return undefined
-    const held = Map.groupBy(alike, ({ payer }) => payer)
-    return instances.find(({ peerId }) => (held.get(peerId)?.length ?? 0) < NAMES_PER_MEMBER_MAX)?.peerId
+  #hasRoomFor(name: string): boolean {
+    if (this.#entries.size >= NAMES_MAX) return false
+    return !isListed(name) || [...this.#entries.keys()].filter(isListed).length < LISTED_MAX
   }
 
   /** Schedules an update. Changes that arrive before it runs are coalesced. */

@@ -210,17 +210,20 @@ it('stay on the disk while they wait for the CPU, except for a few', async () =>
   await Promise.all(loads)
 })
 
-it('of one member wait for their turn beyond its share, and leave room for other members', async () => {
-  const { closures, peers, publish } = network()
+it('of members wait for their turn beyond the limit, instead of failing', async () => {
+  const { closures, publish } = network()
   const go = Promise.withResolvers<void>()
+  let asked = 0
   async function* late() {
+    asked++
     await go.promise
     yield 'peer'
   }
   const bodies = await Promise.all(Array.from({ length: 300 }, (_, nth) => publish(nth)))
   const loads = bodies.map((body) => closures.load({ peerId: 'slow', body, network: CLOSED, sources: late }, never))
-  await closures.load({ ...from(await publish(301), 'peer'), network: CLOSED }, never)
-  expect(peers.asked).toHaveLength(2)
+  // Each load fetches a manifest and its signatures.
+  await expect.poll(() => asked).toBeGreaterThanOrEqual(256)
+  expect(asked).toBeLessThanOrEqual(2 * 256)
   go.resolve()
   expect((await Promise.all(loads)).every(({ root }) => root !== undefined)).toBe(true)
 })

@@ -242,19 +242,19 @@ describe('a name', () => {
     expect(await knock(await addressOf(listeners, 'web.nas.home.internal'))).toBe('app')
   })
 
-  it('finds room however many services other members or networks have had listed', async () => {
+  it('finds room beside a full list of services, up to a limit for all names', async () => {
     const listeners = start()
-    const listedOf = async (network: string, peerId: string, count: number) => {
-      const all = Array.from({ length: count }, (_, nth) => instance({ network, peerId, service: `${peerId}${nth}` }))
-      services.set(...all, instance({ port, network: 'club' }))
-      const held = await Promise.all(all.map(({ service }) => listeners.holdListed(`${service}.${network}.internal`)))
-      return held.filter((one) => one !== undefined).length
-    }
-    for (const member of 'abcd') expect(await listedOf('club', member, 260)).toBe(256)
-    expect(await listedOf('club', 'e', 1)).toBe(0)
-    expect(listeners.faults()).toMatchObject([{ reason: expect.stringContaining('e0.club.internal has no address') }])
-    expect(await listedOf('home', 'a', 1)).toBe(1)
-    expect(await knock(await addressOf(listeners, 'web.club.internal'))).toBe('echo')
+    const all = Array.from({ length: 1_025 }, (_, nth) => instance({ port, service: `s${nth}` }))
+    services.set(...all)
+    const names = all.map(({ service }) => `${service}.home.internal`)
+    const listed = await Promise.all(names.map((name) => listeners.holdListed(name)))
+    expect(listed.filter((one) => one !== undefined)).toHaveLength(1_024)
+    expect(listeners.faults()).toMatchObject([
+      { reason: expect.stringContaining('s1024.home.internal has no address') },
+    ])
+    const held = await Promise.all(names.map((name) => listeners.hold(name)))
+    expect(held.filter((one) => one && 'address' in one)).toHaveLength(1_024)
+    expect(held.at(-1)).toEqual({ fault: expect.stringContaining('too many names') })
   })
 
   it('does not take the port of a restarting server just because a member announces it again, or a page looks it up', async () => {
