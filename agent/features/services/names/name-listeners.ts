@@ -1,48 +1,38 @@
 /**
- * Listens on the loopback addresses of names: connecting to the address of `web.home.internal` on the service's port opens a tunnel to it.
+ * Decides where names listen: connecting to the loopback address of `web.home.internal` on the service's port opens a
+ * tunnel to the service. name-sockets.ts carries the traffic.
  *
- * Listening starts only when a local program looks the name up, and lasts while it is in use, even across restarts. A listener makes other programs'
- * binds to 0.0.0.0 on its port fail, so members must not be able to occupy local ports merely by offering a service, or many ports by moving one
- * around. If this node offers the service itself on the same port, the name resolves to the application's own address, because a listener would keep
- * the application from starting. A local web app gets a second address for port 80; clients try it when the first refuses them. While
- * the app listens on 127.0.0.1 alone, the agent holds the app's port at the second address too, since any user could take it there. If other members
- * offer the name on other ports, it resolves to that second address only: at the app's own, any user could take those ports.
+ * Listening starts only when a local program looks the name up, and lasts while the name is in use, even across
+ * restarts. A listener makes other programs' binds to 0.0.0.0 on its port fail, so members must not be able to occupy
+ * local ports merely by offering a service. See also port-history.ts.
  *
- * Programs cache addresses, so a listener whose offer is withdrawn or moves stays and refuses connections: any user could take its place otherwise.
- * It gives way only to an application on this machine that offers the name on that port.
+ * If this node offers the service itself on the same port, the name resolves to the application's own address, because
+ * a listener would keep the application from starting. A local web app gets a second address for port 80; clients try
+ * it when the first refuses them. While the app listens on 127.0.0.1 alone, the agent holds the app's port at the
+ * second address too, since any user could take it there. If other members offer the name on other ports, it resolves
+ * to that second address only: at the app's own, any user could take those ports.
  *
- * Discovery lists services that no local program has asked for by name. Its clients accept any port, so each listed instance gets a separate address,
- * where the agent listens on LISTED_PORT only, or on a random port if another program has that.
+ * Programs cache addresses, so a listener whose offer is withdrawn or moves stays and refuses connections: any user
+ * could take its place otherwise. It gives way only to an application on this machine that offers the name on that port.
  *
- * Any local program but Podman may connect, as with the agent's other entry points: grants apply to nodes, not users.
+ * Discovery lists services that no local program has asked for by name. Its clients accept any port, so each listed
+ * instance gets a separate address, where the agent listens on LISTED_PORT only, or on a random port if that is taken.
  *
  * Known gap: at a name's address, any user can listen on a port that no member offers, and gets the name's cookies if a
  * browser goes there.
  */
 
 import { randomInt } from 'node:crypto'
-import { createSocket, type Socket as UdpSocket } from 'node:dgram'
-import { once } from 'node:events'
-import type { Socket } from 'node:net'
-import { withTimeout } from '../../../base/abort.ts'
-import { AgentError, reasonOf } from '../../../base/error.ts'
-import type { Log } from '../../../base/log.ts'
 import { every } from '../../../base/loop.ts'
 import { TimeSlice } from '../../../base/slices.ts'
-import { sendTo } from '../../../base/udp.ts'
-import { endWith, reset, splice } from '../../../engine/tunnels/splice.ts'
 import { hasListener } from '../../../linux/sockets/socket-owner.ts'
-import type { LowPort } from '../../../system/helpers/low-ports.ts'
-import { ConnectionLimit } from '../../../tools/http/connection-limit.ts'
-import { listen } from '../../../tools/http/listener.ts'
-import { readChecked } from '../browser/checked-reader.ts'
 import { isInternal, normalName, serviceName } from '../internal-names.ts'
-import type { Resolved, ServiceNames } from '../services.ts'
-import { DatagramFlows, expectClient, noteListener } from '../tunnels/datagram-flows.ts'
-import type { Target, TunnelDialer } from '../tunnels/dialer.ts'
-import { type Destinations, siteOf } from './destination.ts'
+import type { Resolved } from '../services.ts'
+import type { Target } from '../tunnels/dialer.ts'
 import type { NameAddresses } from './name-addresses.ts'
-import { ServerPorts } from './server-ports.ts'
+import { HTTP_PORT, type Listener, NameSockets, type NameSocketsInit, type ServedName } from './name-sockets.ts'
+import { bindFault, type Fault, faultOf, movedFault, ownAppFault } from './port-faults.ts'
+import { type Cause, PortHistory } from './port-history.ts'
 
 /** Counted from the last lookup or connection. Programs cache addresses beyond their TTL. */
 const HOLD_MS = 60 * 60_000
@@ -57,26 +47,14 @@ const NAMES_MAX = 2_048
 const LISTED_MAX = NAMES_MAX / 2
 /** How long `agent status` warns of a name for which there was no room. */
 const CROWDED_MS = 5 * 60_000
-/** Distinct ports per name and member within HOLD_MS. Allows for an application that picks a new port at each start. */
-const MOVES_MAX = 8
-/** Across all names. */
-const CONNECTIONS_MAX = 2_048
-/** Deadline for opening a tunnel, across all instances tried. */
-const DIAL_MS_MAX = 30_000
 /** `http` services also get a listener on the default port, if the agent's user may bind it. */
-const HTTP_PORT = 80
 const HTTP_KEY = `tcp ${HTTP_PORT}`
 /** Fixed, because Prometheus identifies a target by its address and port. */
 const LISTED_PORT = 7481
 const SPARE_PORTS = { from: 32_768, below: 65_536, triesMax: 16 }
-/** How long the helper for low ports is left alone after it timed out, since all names wait for it. */
-const HELPER_REST_MS = 60_000
 /** Sets a listed instance apart from its ordinary name in the table of addresses. No service has such a name. */
 const LISTED_PREFIX = '_listed.'
 
-type Listener = AsyncDisposable & { readonly port: number; readonly isUdp: boolean }
-type Fault = { port: number; code: 'used' | 'privileged' | 'moved' | 'failed'; reason: string }
-type Cause = 'lookup' | 'change'
 /** A name that is in use. */
 type Entry = {
   readonly name: string
@@ -103,39 +81,27 @@ type Entry = {
 export type Held = { address: string; webAddress?: string } | { fault: string }
 export type Listed = { address: string; port: number }
 
-type Init = {
+type Init = NameSocketsInit & {
   /** This node's peer id. */
   self: string
   addresses: NameAddresses
-  services: ServiceNames
-  forwarded: Destinations['forwarded']
-  webHosts: () => readonly string[]
-  dialer: TunnelDialer
   /** The application's address, if this node offers the service from this machine on that port. */
   ownHost: (network: string, service: string, port: number) => string | undefined
-  /** Returns the descriptor of a TCP socket that this process may not bind itself, or undefined if nobody can. */
-  bindLowPort: (wanted: LowPort) => Promise<number | undefined>
   now?: () => number
-  log: Log
 }
 
 export class NameListeners implements AsyncDisposable {
   readonly #init: Init
   readonly #now: () => number
   readonly #entries = new Map<string, Entry>()
-  /** The ports that each member has used for each name, and when each was last needed. */
-  readonly #recentPorts = new Map<string, Map<string, number>>()
-  /** By name and port, those that another program had. For an hour only a lookup tries them again, or a member could keep announcing until that program restarts. */
-  readonly #taken = new Map<string, { error: unknown; atMs: number }>()
-  readonly #servers = new ServerPorts(() => this.#now())
-  readonly #stopping = new AbortController()
-  readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
+  readonly #ports: PortHistory
+  readonly #sockets: NameSockets
   readonly #slice = new TimeSlice()
   readonly #unsubscribe: () => void
   readonly #loops: Disposable[]
+  #isStopped = false
   #isFollowing = false
   #listedPort = LISTED_PORT
-  #helperTimeout: { error: unknown; atMs: number } | undefined
   /** The latest name for which there was no room. */
   #crowded: { fault: Fault & { name: string }; atMs: number } | undefined
   /** Serializes changes to the listeners. */
@@ -144,6 +110,8 @@ export class NameListeners implements AsyncDisposable {
   private constructor(init: Init) {
     this.#init = init
     this.#now = init.now ?? Date.now
+    this.#ports = new PortHistory(HOLD_MS, this.#now)
+    this.#sockets = new NameSockets(init, this.#now)
     this.#unsubscribe = init.services.onChange(() => this.#followSoon())
     this.#loops = [
       every(SWEEP_MS, () => void this.#enqueue(() => this.#sweep())),
@@ -234,14 +202,14 @@ export class NameListeners implements AsyncDisposable {
   async [Symbol.asyncDispose](): Promise<void> {
     this.#unsubscribe()
     for (const loop of this.#loops) loop[Symbol.dispose]()
-    this.#stopping.abort()
-    for (const socket of this.#connections) reset(socket)
+    this.#isStopped = true
+    this.#sockets[Symbol.dispose]()
     await this.#work
     await Promise.all([...this.#entries.values()].map((entry) => this.#closeAll(entry)))
   }
 
   #enqueue<T>(work: () => Promise<T>): Promise<T | undefined> {
-    const done = this.#work.then(async () => (this.#stopping.signal.aborted ? undefined : await work()))
+    const done = this.#work.then(async () => (this.#isStopped ? undefined : await work()))
     this.#work = done.catch((error: unknown) => this.#init.log.error({ err: error }, 'names.failed'))
     return done
   }
@@ -346,22 +314,8 @@ export class NameListeners implements AsyncDisposable {
     }
   }
 
-  /** Records a member's port for a name, unless that would exceed MOVES_MAX. */
-  #admitPort(name: string, peerId: string, port: string): boolean {
-    const key = `${name} ${peerId}`
-    const ports = this.#recentPorts.get(key) ?? new Map<string, number>()
-    this.#recentPorts.set(key, ports)
-    for (const [one, wantedMs] of ports) if (wantedMs < this.#now() - HOLD_MS) ports.delete(one)
-    if (!ports.has(port) && ports.size >= MOVES_MAX) return false
-    ports.set(port, this.#now())
-    return true
-  }
-
   async #sweep(): Promise<void> {
-    this.#servers.sweep()
-    for (const [key, { atMs }] of this.#taken) if (atMs < this.#now() - HOLD_MS) this.#taken.delete(key)
-    for (const [key, ports] of this.#recentPorts)
-      if ([...ports.values()].every((wantedMs) => wantedMs < this.#now() - HOLD_MS)) this.#recentPorts.delete(key)
+    this.#ports.sweep()
     for (const entry of this.#entries.values()) {
       if (entry.open > 0) this.#use(entry)
       for (const [key, neededMs] of entry.refusing) if (neededMs < this.#now() - HOLD_MS) await this.#close(entry, key)
@@ -389,7 +343,7 @@ export class NameListeners implements AsyncDisposable {
       const key = `${isUdp ? 'udp' : 'tcp'} ${port}`
       if (!entry.listeners.has(key) && this.#mayBlockOwnApp(entry, port, isUdp))
         faults.push(ownAppFault(entry.name, port))
-      else if (this.#admitPort(entry.name, peerId, key)) wanted.set(key, { port, isUdp, isExtra: false })
+      else if (this.#ports.admit(entry.name, peerId, key)) wanted.set(key, { port, isUdp, isExtra: false })
       else faults.push(movedFault(entry.name, port, node))
     }
     if (resolved && isWeb(resolved) && own?.port !== HTTP_PORT && !wanted.has(HTTP_KEY))
@@ -441,24 +395,38 @@ export class NameListeners implements AsyncDisposable {
   }
 
   async #open(entry: Entry, { port, isUdp }: Pick<Listener, 'port' | 'isUdp'>, cause: Cause): Promise<Listener> {
-    const protocol = isUdp ? 'udp' : 'tcp'
-    const key = `${entry.name} ${protocol} ${port}`
-    const taken = this.#taken.get(key)
-    if (taken !== undefined && cause === 'change' && port !== entry.app?.port) throw taken.error
-    const served = port === entry.app?.port ? undefined : this.#servers.errorAt(protocol, port)
-    if (served !== undefined) {
-      this.#taken.set(key, { error: served, atMs: this.#now() })
-      throw served
-    }
-    this.#taken.delete(key)
+    const wanted = { name: entry.name, protocol: isUdp ? 'udp' : 'tcp', port } as const
+    if (port !== entry.app?.port) this.#ports.check(wanted, cause)
+    this.#ports.forgetTaken(wanted)
+    const served = this.#served(entry, `${wanted.protocol} ${port}`)
     try {
-      return isUdp ? await this.#listenUdp(entry, port) : await this.#listenTcp(entry, port)
+      return isUdp ? await this.#sockets.listenUdp(served, port) : await this.#sockets.listenTcp(served, port)
     } catch (error) {
-      if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE') throw error
-      if (isListed(entry.name) && port !== LISTED_PORT) throw error
-      this.#taken.set(key, { error, atMs: this.#now() })
-      this.#servers.note(protocol, port, error)
+      const isSpare = isListed(entry.name) && port !== LISTED_PORT
+      if ((error as NodeJS.ErrnoException).code === 'EADDRINUSE' && !isSpare) this.#ports.noteTaken(wanted, error)
       throw error
+    }
+  }
+
+  #served(entry: Entry, key: string): ServedName {
+    const { name, address, target, refusing } = entry
+    return {
+      name,
+      address,
+      target,
+      admits: () => {
+        this.#use(entry)
+        // A program that still tries a refusing listener has the address cached, so the listener stays for longer.
+        if (refusing.has(key)) refusing.set(key, this.#now())
+        return !refusing.has(key)
+      },
+      countConnections: (change) => {
+        entry.open += change
+      },
+      isWeb: () => {
+        const resolved = this.#resolve(name)
+        return resolved !== undefined && isWeb(resolved)
+      },
     }
   }
 
@@ -469,128 +437,11 @@ export class NameListeners implements AsyncDisposable {
     await listener?.[Symbol.asyncDispose]()
   }
 
-  /** Whether a listener only refuses. A program that still tries it has the address cached, so it stays for longer. */
-  #refuses(entry: Entry, key: string): boolean {
-    if (!entry.refusing.has(key)) return false
-    entry.refusing.set(key, this.#now())
-    this.#use(entry)
-    return true
-  }
-
   async #closeAll({ listeners }: Entry): Promise<void> {
     const all = [...listeners.values()]
     listeners.clear()
     await Promise.all(all.map((listener) => listener[Symbol.asyncDispose]()))
   }
-
-  /** Calls `bind`, and once more with a descriptor if the port needs a privilege. */
-  async #bind<T>(wanted: LowPort, bind: (fd?: number) => Promise<T>): Promise<T> {
-    try {
-      return await bind()
-    } catch (error) {
-      const isLow = (error as NodeJS.ErrnoException).code === 'EACCES'
-      const fd = isLow ? await this.#askHelper(wanted) : undefined
-      if (fd === undefined) throw error
-      return await bind(fd)
-    }
-  }
-
-  async #askHelper(wanted: LowPort): Promise<number | undefined> {
-    const last = this.#helperTimeout
-    if (last && Math.abs(this.#now() - last.atMs) < HELPER_REST_MS) throw last.error
-    try {
-      return await this.#init.bindLowPort(wanted)
-    } catch (error) {
-      if ((error as NodeJS.ErrnoException).code === 'ETIMEDOUT') this.#helperTimeout = { error, atMs: this.#now() }
-      throw error
-    }
-  }
-
-  async #listenTcp(entry: Entry, port: number): Promise<Listener> {
-    const { log } = this.#init
-    const { address: host, name } = entry
-    const listener = await this.#bind({ address: host, port }, (fd) =>
-      listen({
-        address: { host, port, ...(fd !== undefined && { fds: { tcp: fd } }) },
-        ownership: 'exclusive',
-        callers: 'users-or-gone',
-        connections: this.#connections,
-        serve: (socket) => (this.#refuses(entry, `tcp ${port}`) ? reset(socket) : this.#carry(entry, socket, port)),
-        refuse: (socket, error) => this.#refuse(entry, socket, error),
-        onError: (error) => log.warn({ name, reason: error.message }, 'names.accept_failed'),
-        log,
-      }),
-    )
-    // Existing connections stay open.
-    return { port, isUdp: false, [Symbol.asyncDispose]: async () => void listener.close() }
-  }
-
-  async #carry(entry: Entry, socket: Socket, port: number): Promise<void> {
-    const { log, dialer } = this.#init
-    this.#connections.use(socket, socket)
-    entry.open += 1
-    this.#use(entry)
-    const gone = new AbortController()
-    socket.once('close', () => {
-      entry.open -= 1
-      gone.abort()
-    })
-    const tunnel = await dialer.open(entry.target, withTimeout(DIAL_MS_MAX, gone.signal, this.#stopping.signal))
-    await splice(socket, tunnel, readChecked(socket, siteOf(entry.target, this.#init, log), port))
-  }
-
-  #refuse({ name }: Entry, socket: Socket, error: unknown): void {
-    if (socket.destroyed) return
-    this.#init.log.info({ name, reason: reasonOf(error) }, 'names.refused')
-    const resolved = this.#resolve(name)
-    if (socket.localPort === HTTP_PORT && resolved && isWeb(resolved)) sendErrorPage(socket, error)
-    else reset(socket)
-  }
-
-  async #listenUdp(entry: Entry, port: number): Promise<Listener> {
-    const { log, dialer } = this.#init
-    const { address } = entry
-    const socket = await bindUdp(address, port)
-    noteListener(socket)
-    const flows = new DatagramFlows((error) => log.info({ name: entry.name, reason: error.message }, 'names.refused'))
-    socket.on('message', (bytes, from) => {
-      if (this.#refuses(entry, `udp ${port}`)) return
-      this.#use(entry)
-      const open = (signal: AbortSignal) => {
-        expectClient(from)
-        return dialer.openDatagrams(entry.target, signal)
-      }
-      flows.send(`${from.address} ${from.port}`, bytes, open, (reply) => sendTo(socket, reply, from))
-    })
-    socket.on('error', (error) => log.warn({ name: entry.name, reason: error.message }, 'names.accept_failed'))
-    const close = async () => {
-      flows[Symbol.dispose]()
-      socket.close()
-    }
-    return { port, isUdp: true, [Symbol.asyncDispose]: close }
-  }
-}
-
-async function bindUdp(address: string, port: number): Promise<UdpSocket> {
-  const socket = createSocket('udp4')
-  try {
-    await once(socket.bind({ address, port, exclusive: true }), 'listening')
-    return socket
-  } catch (error) {
-    socket.close()
-    throw error
-  }
-}
-
-/** The page names nothing, because the request's Host has not been checked. */
-function sendErrorPage(socket: Socket, error: unknown): void {
-  const [status, why] =
-    error instanceof AgentError && error.code === 'not-allowed'
-      ? ['403 Forbidden', 'This machine is not allowed to use this service.']
-      : ['502 Bad Gateway', 'This service is not responding.']
-  const text = `${why} To see why, run "agent trace" with its name.\n`
-  const fields = ['Content-Type: text/plain', `Content-Length: ${text.length}`, 'Connection: close']
-  endWith(socket, `HTTP/1.1 ${status}\r\n${fields.join('\r\n')}\r\n\r\n${text}`)
 }
 
 function isWeb({ instances }: Resolved): boolean {
@@ -604,34 +455,4 @@ function isGivenOut({ wasRemote, listeners }: Entry): boolean {
 
 function isListed(name: string): boolean {
   return name.startsWith(LISTED_PREFIX)
-}
-
-function ownAppFault(name: string, port: number): Fault {
-  const reason = `port ${port} of ${name} is left to the program that offers the same service on this machine, which may listen on all addresses`
-  return { port, code: 'used', reason }
-}
-
-function movedFault(name: string, port: number, node: string): Fault {
-  const reason = `port ${port} of ${name} was not opened: ${node} has moved the service across more than ${MOVES_MAX} ports within an hour`
-  return { port, code: 'moved', reason }
-}
-
-function faultOf(name: string, port: number, isUdp: boolean, error: unknown): Fault {
-  const { code } = error as NodeJS.ErrnoException
-  if (code === 'EADDRINUSE') {
-    const reason = `port ${port} of ${name} is used by another program on this machine, probably on all addresses`
-    return { port, code: 'used', reason }
-  }
-  if (code === 'EACCES' && isUdp)
-    return { port, code: 'failed', reason: `port ${port} of ${name} is below 1024, where names answer only over TCP` }
-  if (code === 'EACCES') {
-    const reason = `port ${port} of ${name} is below 1024, and this user is not allowed to bind it`
-    return { port, code: 'privileged', reason }
-  }
-  if (error instanceof AgentError || code === undefined) throw error
-  return bindFault(name, port, error)
-}
-
-function bindFault(name: string, port: number, error: unknown): Fault {
-  return { port, code: 'failed', reason: `port ${port} of ${name} cannot be bound: ${reasonOf(error)}` }
 }
