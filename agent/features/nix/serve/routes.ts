@@ -23,8 +23,9 @@ import { hashPartOf } from '../closures.ts'
 import { listNar } from '../formats/listing.ts'
 import { digestOfNarFile, formatCacheInfo, formatNarinfo, type Narinfo } from '../formats/narinfo.ts'
 import { HASH_PART_PATTERN } from '../formats/nix32.ts'
+import type { Caller } from './nar-access.ts'
 import { SIDE_DIRECTORIES, type SideFiles } from './side-files.ts'
-import type { Caller, Substituter } from './substituter.ts'
+import type { Substituter } from './substituter.ts'
 
 const TEXT = 'text/plain; charset=utf-8'
 const METHODS = ['GET', 'HEAD']
