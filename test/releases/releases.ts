@@ -33,7 +33,7 @@ export type Facts = {
  * `oak` has the root key, `elm` is a member, and `ivy` is revoked. Stored addresses and the token have these ports,
  * which lie between those of `freePort` and the kernel's.
  */
-export const PORTS = { oak: 32_101, elm: 32_102, ivy: 32_103 } as const
+const PORTS = { oak: 32_101, elm: 32_102, ivy: 32_103 } as const
 export type Machine = keyof typeof PORTS
 
 export const PASSPHRASE = 'correct-horse-battery-staple'

@@ -3,8 +3,6 @@
  * the largest group. IPv6 ranges are compared by site first. Within a range, the address that holds the most goes first, so that a neighbour cannot evict others.
  * Members' slots are shared by network first, since the owner of one network can invent any number of members.
  */
-import { hexOf } from '../../../../protocols/hex.ts'
-import { type Chain, delegatesOf, isJoint } from '../../../../protocols/membership/certificate.ts'
 import { siteOf } from '../addresses.ts'
 
 export type Holder = {
@@ -62,14 +60,6 @@ export function inTurns<One>(
     return { one, held }
   })
   return ranked.sort((a, b) => a.held - b.held)
-}
-
-/** The delegate whose share a member uses. Undefined for the root key's own members. */
-export function delegateShareOf(chain: Chain): string | undefined {
-  // A delegate can make up earlier issuers, so only the signer counts. Those that the root key has renewed with several share one part.
-  if (chain.delegation === undefined && isJoint(chain)) return 'several'
-  const [delegate] = delegatesOf(chain)
-  return delegate && hexOf(delegate)
 }
 
 function largest<One>(all: readonly One[], sizeOf: (one: One) => number): One[] {
