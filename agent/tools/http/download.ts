@@ -22,8 +22,8 @@ type ResumeOptions = {
   /** If known. A source that ends earlier has failed, and one that sends more is corrupt. */
   sizeBytes?: number
   /** Whether another attempt would be useless. */
-  isFinal(error: unknown): boolean
-  onFailure?(error: unknown, at: number): void
+  isFinal: (error: unknown) => boolean
+  onFailure?: (error: unknown, at: number) => void
   signal: AbortSignal
 }
 
