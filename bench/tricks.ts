@@ -40,6 +40,7 @@ const TRICKS: Record<string, { file: string; from: RegExp; to: string }> = {
     to: '',
   },
   'window-updates': { file: 'agent/engine/mesh/patches/yamux.ts', from: /saveWindowUpdates\(stream\)/, to: '' },
+  'evp-cipher': { file: 'agent/engine/mesh/transports/noise-cipher.ts', from: /loadEvpCipher\(\)/, to: 'undefined' },
   'give-back': { file: 'agent/linux/memory.ts', from: /buffer\.transfer\(0\)/, to: 'return' },
   'steady-socket': {
     file: 'agent/features/services/tunnels/acceptor.ts',

@@ -23,8 +23,8 @@ const UNIT = ['test/{agent,nix,protocols}/**/*.test.ts', 'test/architecture.test
 const ALONE = globSync(UNIT).filter((path) =>
   /vi\.mock\(|import \* as \w+ from '\.|process\.env\.PATH = |CpuBudget\.prototype/.test(readFileSync(path, 'utf8')),
 )
-/** A comparison of response times, and a Nix build whose builder was killed when other tests built with Nix, too. */
-const CROWD = ['test/cluster/mesh/heavy-records.test.ts', 'test/lab/install/nix-package.test.ts']
+/** A Nix build whose builder was killed when other tests built with Nix, too. */
+const CROWD = ['test/lab/install/nix-package.test.ts']
 const WAITING = [
   'test/cluster/*/{failover,invented-volumes,lifecycle,locked-container,vpc}.test.ts',
   'test/lab/*/{agents-netns,damaged-host,nix-liars,projects,punch,revocation,stops,vpn}.test.ts',
@@ -39,7 +39,7 @@ const HEAVY = [
   'test/agent/tools/http/web-pages.test.ts',
   'test/agent/features/services/browser/client-hello.test.ts',
   'test/agent/engine/statements/statements.test.ts',
-  'test/agent/engine/mesh/**/{gossip-intake,host,quic}.test.ts',
+  'test/agent/engine/mesh/**/{gossipsub-intake,host,quic}.test.ts',
   'test/nix/module.test.ts',
   'test/protocols/soak.test.ts',
 ]

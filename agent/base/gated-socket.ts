@@ -1,8 +1,10 @@
 /** A socket to put below TLS or an HTTP parser, so that a subclass decides when its input is processed. Output passes unchanged. */
+
 import type { Socket } from 'node:net'
 import { Duplex } from 'node:stream'
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { TLSSocket } from 'node:tls'
+import { streamBelow } from './node-internals.ts'
 
 /** Below this size, the system call costs more than the bytes. */
 const SHORT_READ_BYTES = 1_024
@@ -16,7 +18,7 @@ export abstract class GatedSocket<Below extends Duplex = Socket> extends Duplex 
 
   /** The socket of this class below a TLS socket, if there is one. */
   static below<One>(this: new (socket: Socket, ...more: never[]) => One, tls: TLSSocket): One | undefined {
-    const stream = (tls as unknown as Wrapping)._handle?._parentWrap?.stream
+    const stream = streamBelow(tls)
     // biome-ignore lint/complexity/noThisInStatic: the subclass is meant
     return stream instanceof this ? stream : undefined
   }
@@ -71,6 +73,3 @@ export abstract class GatedSocket<Below extends Duplex = Socket> extends Duplex 
     done(error)
   }
 }
-
-/** Private in Node, but present since 10. */
-type Wrapping = { _handle?: { _parentWrap?: { stream?: unknown } } | null }

@@ -32,11 +32,13 @@ export function every(ms: number, round: Round): Loop {
 export class Loop implements Disposable, AsyncDisposable {
   readonly #round: Round
   readonly #options: LoopOptions
-  readonly #stopping = new AbortController()
+  /** Made for the first round, since most loops that belong to a connection end before that. */
+  #stopping: AbortController | undefined
   #timer: NodeJS.Timeout | undefined
   /** When the next round starts, by `performance.now()`. */
   #dueMs = Number.POSITIVE_INFINITY
   #isRunning = false
+  #isStopped = false
   #running: Promise<void> | undefined
   #failures = 0
 
@@ -63,7 +65,8 @@ export class Loop implements Disposable, AsyncDisposable {
   }
 
   [Symbol.dispose](): void {
-    this.cancel().#stopping.abort()
+    this.#isStopped = true
+    this.cancel().#stopping?.abort()
   }
 
   /** Also waits for the running round. */
@@ -73,7 +76,7 @@ export class Loop implements Disposable, AsyncDisposable {
   }
 
   #arm(ms: number): void {
-    if (this.#isRunning || this.#stopping.signal.aborted) return
+    if (this.#isRunning || this.#isStopped) return
     clearTimeout(this.#timer)
     this.#timer = setTimeout(() => this.#run(), ms)
     if (!this.#options.keepsAlive) this.#timer.unref()
@@ -82,6 +85,7 @@ export class Loop implements Disposable, AsyncDisposable {
   #run(): void {
     this.#dueMs = Number.POSITIVE_INFINITY
     this.#isRunning = true
+    this.#stopping ??= new AbortController()
     let result: unknown
     try {
       result = this.#round(this.#stopping.signal)
@@ -103,7 +107,7 @@ export class Loop implements Disposable, AsyncDisposable {
   }
 
   #failed(error: unknown): void {
-    if (this.#stopping.signal.aborted) return
+    if (this.#isStopped) return
     const { retry } = this.#options
     if (retry === undefined) throw error
     retry.onError(error)

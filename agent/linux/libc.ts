@@ -29,6 +29,8 @@ const SCM_RIGHTS = 1
 /** A cmsghdr, then one descriptor and padding. */
 const CONTROL = { headerBytes: 16, usedBytes: 20, bytes: 24 }
 
+/** A sock_fprog. */
+export type FilterProgram = { length: number; filter: Uint32Array }
 export type Libc = Awaited<ReturnType<typeof load>>
 
 /** Undefined if koffi has no native code for this machine. */
@@ -68,6 +70,8 @@ async function load() {
   })
   const sendmsg = library.func('sendmsg', 'intptr_t', ['int', koffi.pointer(msghdr), 'int'])
   const recvmsg = library.func('recvmsg', 'intptr_t', ['int', koffi.pointer(msghdr), 'int'])
+  const sockFprog = koffi.struct({ length: 'uint16_t', filter: 'void *' })
+  const setFilter = library.func('setsockopt', 'int', ['int', 'int', 'int', koffi.pointer(sockFprog), 'uint32_t'])
   const withAddress = (name: string) => {
     const bound = call(`int ${name}(int fd, const void *address, uint32_t length)`)
     return (fd: number, address: Buffer) => bound(fd, address, address.byteLength)
@@ -92,6 +96,14 @@ async function load() {
       setsockopt(fd, level, name, value, value.byteLength),
     getsockopt: (fd: number, level: number, name: number, value: ArrayBufferView) =>
       getsockopt(fd, level, name, value, Uint32Array.of(value.byteLength)),
+
+    attachFilter: (fd: number, program: FilterProgram): number =>
+      setFilter(fd, SOL_SOCKET, SO.attachFilter, program, koffi.sizeof(sockFprog)),
+    /** libc has no wrapper for it, so the caller passes the number of the system call. */
+    seccomp: (call: number, mode: number, flags: number, program: FilterProgram): number =>
+      Number(
+        library.func('syscall', 'long', ['long', 'long', 'long', koffi.pointer(sockFprog)])(call, mode, flags, program),
+      ),
 
     /** Sends one message without waiting, to `to` unless the socket is connected, and perhaps with a descriptor. */
     send(fd: number, bytes: Buffer, { to, descriptor }: { to?: Buffer; descriptor?: number | undefined } = {}): number {

@@ -12,9 +12,9 @@ import { closeSync } from 'node:fs'
 import { type AddressInfo, createServer, isIPv4, type Server } from 'node:net'
 import type { Log } from '../../base/log.ts'
 import { FIRST_UNPRIVILEGED_PORT, type HttpAddress } from '../../base/loopback-names.ts'
+import { descriptorOf, udpDescriptorOf } from '../../base/node-internals.ts'
 import { AF, inetAddress, type Libc, SO, SOCK, SOL_SOCKET, libc as system } from '../libc.ts'
 import { sharingUdpPort } from './bound-sockets.ts'
-import { descriptorOf, udpDescriptorOf } from './descriptors.ts'
 import { hasListener } from './socket-owner.ts'
 
 const DEVICE = { any: 0, loopback: 1, missing: 2 ** 31 - 1 }

@@ -9,6 +9,7 @@ import type { Socket } from 'node:net'
 import { overflowOf } from '../../base/largest-group.ts'
 import type { Log } from '../../base/log.ts'
 import { every } from '../../base/loop.ts'
+import { handleOf } from '../../base/node-internals.ts'
 import { parserBytesOf } from '../../base/parser-bytes.ts'
 import { discardOnClose, limitUnsent, queuedBytes } from './kernel-sockets.ts'
 
@@ -18,9 +19,6 @@ const BACKLOG_BYTES_MAX = 256 * 1024 * 1024
 const UNSENT_BYTES_MAX = { loopback: 64 * 1024, remote: 512 * 1024 }
 const CHECK_MS = 2_000
 const LOOPBACK = /^(?:::1$|(?:::ffff:)?127\.)/
-
-/** Internal to Node. Unlike the socket's own counts, these include what TLS reads and writes. */
-type Handle = { fd: number; bytesRead: number; bytesWritten: number; close(done?: () => void): void }
 
 /**
  * Resets the connection if it closes with more than `bytesMax` queued. The kernel would keep that for minutes, where no limit counts it, and a peer can
@@ -92,8 +90,4 @@ export class SocketBuffers implements Disposable {
     const bytes = evicted.reduce((sum, one) => sum + one.bytes, 0)
     this.#log.warn({ connections: evicted.length, bytes }, 'socket.buffers_full')
   }
-}
-
-function handleOf(socket: Socket): Handle | null {
-  return (socket as unknown as { _handle: Handle | null })._handle
 }

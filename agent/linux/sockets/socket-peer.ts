@@ -2,8 +2,8 @@
 
 import type { Server, Socket } from 'node:net'
 import { AgentError } from '../../base/error.ts'
+import { descriptorOf } from '../../base/node-internals.ts'
 import { requireLibc, SO, SOL_SOCKET } from '../libc.ts'
-import { descriptorOf } from './descriptors.ts'
 import { setOption } from './kernel-sockets.ts'
 
 /** In this header, the root helper names the user for whom it asks the agent. */

@@ -10,10 +10,9 @@
  */
 
 import { constants } from 'node:os'
-import { getSystemErrorName } from 'node:util'
-import { assemble, type Instruction, JUMP, OP, SOCK_FPROG } from '../../engine/mesh/limits/socket-filter.ts'
-import { AF } from '../../linux/libc.ts'
+import { AF, requireLibc } from '../../linux/libc.ts'
 import { IPPROTO } from '../../linux/sockets/kernel-sockets.ts'
+import { assemble, type Instruction, JUMP, OP } from '../../linux/sockets/socket-filter.ts'
 
 /** System call numbers. The unit allows no other ABI, and no openat2. `opens` has the index of each call's flags. */
 const CALLS: Partial<
@@ -90,12 +89,10 @@ export async function addCallFilter(): Promise<void> {
     ...onlyLocalPairs(calls.socketpair),
     ...noLastingLocks(calls.fcntl),
   )
-  const { default: koffi } = await import('koffi')
-  const program = koffi.pointer(koffi.struct(SOCK_FPROG))
-  const syscall = koffi.load(null).func('syscall', 'long', ['long', 'long', 'long', program])
-  if (syscall(calls.seccomp, SET_MODE_FILTER, ALL_THREADS, assemble([...checks, ALLOW])) === 0) return
+  const libc = requireLibc()
+  if (libc.seccomp(calls.seccomp, SET_MODE_FILTER, ALL_THREADS, assemble([...checks, ALLOW])) === 0) return
   // Without NoNewPrivileges, there is no sandbox to complete.
-  if (koffi.errno() !== constants.errno.EACCES) throw new Error(`seccomp: ${getSystemErrorName(-koffi.errno())}`)
+  if (libc.errno() !== constants.errno.EACCES) throw new Error(`seccomp: ${libc.errorCode()}`)
 }
 
 function refuseIf(values: number[]): Instruction[] {

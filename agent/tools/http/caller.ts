@@ -13,6 +13,7 @@ import { readFileSync } from 'node:fs'
 import { readFile } from 'node:fs/promises'
 import type { Socket } from 'node:net'
 import { reasonOf } from '../../base/error.ts'
+import { isStillConnected } from '../../base/node-internals.ts'
 import { findGroup, findUser, userName } from '../../linux/account-files.ts'
 import { containerUids } from '../../linux/run-user.ts'
 import { addressInTable } from '../../linux/sockets/bound-sockets.ts'
@@ -34,9 +35,6 @@ const OVERFLOW_UID = { path: '/proc/sys/kernel/overflowuid', usual: '65534' }
 /** The length of the one range in `uid_map` if all users are mapped. */
 const ALL_UIDS = '4294967295'
 const LOOPBACK_PATTERN = /^(?:(?:::ffff:)?127\.|::1$)/
-
-/** `_handle` is internal to Node: no public API asks the kernel whether a connection still exists. */
-type Accepted = Socket & { _handle?: { getpeername?: (into: object) => number } | null }
 
 const UNKNOWN_USER =
   'the agent cannot tell which user is asking: connect without a proxy in between, and stay connected until the response arrives'
@@ -108,10 +106,10 @@ function userOf(socket: Socket): Promise<number | undefined> {
 }
 
 /** The user who holds the other end open. */
-async function lookUp(socket: Accepted): Promise<number | undefined> {
+async function lookUp(socket: Socket): Promise<number | undefined> {
   const user = (await ownerOfClient(socket)) ?? (await connectedUsers()).get(endsOf(socket))
   // While our end exists, no other user can have connected from that port, so check it after reading the table.
-  return socket._handle?.getpeername?.({}) === 0 ? user : undefined
+  return isStillConnected(socket) ? user : undefined
 }
 
 let reading: Promise<unknown> = Promise.resolve()

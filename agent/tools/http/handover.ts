@@ -49,11 +49,6 @@ export function handOverTo(server: Server): (socket: Socket) => void {
   }
 }
 
-/** Lets the server answer a client that has closed its side. Node has only an undocumented switch for that. */
-export function allowHalfClose(server: Server): void {
-  Object.assign(server, { httpAllowHalfOpen: true })
-}
-
 /** Without a size, Node returns only the first chunk. */
 function readBuffered(socket: Socket): Buffer | null {
   return socket.read(socket.readableLength || undefined)

@@ -10,12 +10,15 @@
  *
  * It parses framing only: any response that differs from the expected bytes is passed to the main thread.
  */
+
 import { createHash, type Hash } from 'node:crypto'
 import { closeSync, openSync, readSync, writeSync } from 'node:fs'
 import { constants, getPriority, setPriority } from 'node:os'
 import { type ConnectionOptions, connect, type TLSSocket } from 'node:tls'
 import { parentPort, workerData } from 'node:worker_threads'
 import { isPiece, PIECE_BYTES, pieceBytes } from '../../../../protocols/pieces/tree.ts'
+import { every } from '../../../base/loop.ts'
+import { wireBytesRead } from '../../../base/node-internals.ts'
 import { contextWithoutCertificates } from './no-certificates.ts'
 
 /** Where a run of pieces goes. */
@@ -200,7 +203,7 @@ class Connection {
   /** Outstanding requests; undefined stands for one with a single-frame response. */
   readonly #asked: (Get | undefined)[] = []
   readonly #piece = Buffer.allocUnsafeSlow(PIECE_BYTES)
-  readonly #looking: NodeJS.Timeout
+  readonly #looking: Disposable
   /** Time of the last progress, or of the first request after being idle. */
   #movedMs = performance.now()
   #filledBytes = 0
@@ -252,10 +255,10 @@ class Connection {
     this.#socket = connect(options)
     this.#socket.once('secureConnect', () => this.#opened(quietMs))
     this.#socket.on('timeout', () => this.#quiet())
-    this.#looking = setInterval(() => {
+    this.#looking = every(LOOK_MS, () => {
       this.#checkOverhead()
       this.#checkStalled(pieceMs)
-    }, LOOK_MS)
+    })
     this.#socket.on('error', (error) => this.close({ why: 'lost', reason: error.message }))
     this.#socket.on('close', () => this.close({ why: 'lost', reason: 'the peer closed it' }))
   }
@@ -289,7 +292,7 @@ class Connection {
   close(end: BulkEnd): void {
     if (this.#isClosed) return
     this.#isClosed = true
-    clearInterval(this.#looking)
+    this.#looking[Symbol.dispose]()
     connections.delete(this.#connection)
     this.#socket.destroy()
     this.#leaveWhole()
@@ -321,9 +324,7 @@ class Connection {
 
   #checkOverhead(): void {
     if (this.#isHeld) return
-    // Private in Node: the TCP handle below TLS.
-    const tcp = (this.#socket as unknown as { _handle?: { _parent?: { bytesRead: number } } })._handle?._parent
-    const wireBytes = tcp?.bytesRead ?? this.#wireBytes
+    const wireBytes = wireBytesRead(this.#socket) ?? this.#wireBytes
     if (wireBytes - this.#wireBytes > this.#earnedBytes + OVERHEAD.bytes)
       this.close({ why: 'lost', reason: 'the peer sends too many TLS records for its data' })
     this.#wireBytes = wireBytes

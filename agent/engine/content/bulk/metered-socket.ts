@@ -7,6 +7,7 @@ import type { Socket } from 'node:net'
 import type { TLSSocket } from 'node:tls'
 import { WireError } from '../../../../protocols/error.ts'
 import { GatedSocket } from '../../../base/gated-socket.ts'
+import { every } from '../../../base/loop.ts'
 
 /** Decrypted in one turn: under two hundred records. */
 const SLICE_BYTES = 4 * 1024
@@ -44,12 +45,12 @@ export function onOverhead(raw: Socket, tls: TLSSocket, report: () => void): voi
     if (raw.bytesRead > allowedBytes + OVERHEAD_BYTES_MAX) report()
     allowedBytes = raw.bytesRead
   }
-  const checking = setInterval(check, CHECK_MS)
+  const checking = every(CHECK_MS, check)
   tls.on('data', ({ byteLength }: Buffer) => {
     allowedBytes += 2 * byteLength
   })
   tls.once('close', () => {
-    clearInterval(checking)
+    checking[Symbol.dispose]()
     check()
   })
 }

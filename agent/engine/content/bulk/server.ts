@@ -30,6 +30,7 @@ import {
 import { setLatest } from '../../../../protocols/latest.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { socketBelow } from '../../../base/node-internals.ts'
 import { limitLeftover } from '../../../linux/sockets/socket-buffers.ts'
 import { rangeOf } from '../../mesh/addresses.ts'
 import { leavingFor, reportedActivity, type Standing } from '../../mesh/limits/served-streams.ts'
@@ -417,8 +418,8 @@ export class BulkServer implements AsyncDisposable {
 
   #secured(socket: TLSSocket): void {
     const metered = MeteredSocket.below(socket)
-    // Private in Node. Addresses would not do, since a socket that was reset has none.
-    const raw = metered?.socket ?? (socket as unknown as { _parent: Socket })._parent
+    // Addresses would not do, since a socket that was reset has none.
+    const raw = metered?.socket ?? socketBelow(socket)
     this.#handshakes.delete(raw)
     const control = this.#used.get(socket)
     // Defence in depth: an offered key must remain the only way in.

@@ -4,12 +4,24 @@
  *
  * Source addresses can be forged. So no block outlasts its second, and datagrams with the id of a member's key have a limit of their own.
  */
+
 import type { Socket } from 'node:dgram'
 import { isIPv4 } from 'node:net'
 import { multiaddr } from '@multiformats/multiaddr'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
-import { ACCEPT, DROP, type Instruction, IP_HEADER, ifAmong, JUMP, loadSetFilter, OP, UDP } from './socket-filter.ts'
+import { udpDescriptorOf } from '../../../base/node-internals.ts'
+import {
+  ACCEPT,
+  DROP,
+  type Instruction,
+  IP_HEADER,
+  ifAmong,
+  JUMP,
+  loadSetFilter,
+  OP,
+  UDP,
+} from '../../../linux/sockets/socket-filter.ts'
 
 const WINDOW_MS = 1_000
 /**
@@ -142,10 +154,7 @@ function dropFrom(address: string, { name, source }: typeof IPV4): Instruction[]
   return program
 }
 
-/** None once the socket is closed. Node has no public way to get it. */
+/** None once the socket is closed. */
 function descriptorsOf(socket: Socket): number[] {
-  const state = Object.getOwnPropertySymbols(socket).find(({ description }) => description === 'state symbol')
-  if (state === undefined) throw new Error('this version of Node hides the descriptor of a UDP socket')
-  const { handle } = Reflect.get(socket, state) as { handle: { fd: number } | null }
-  return handle === null ? [] : [handle.fd]
+  return [udpDescriptorOf(socket)].filter((fd) => fd >= 0)
 }

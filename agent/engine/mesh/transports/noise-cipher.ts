@@ -1,7 +1,6 @@
 /**
- * The cryptography of Noise (Noise_XX_25519_ChaChaPoly_SHA256) on node:crypto. Keys are imported once per connection
- * instead of once per message, which removes most of the overhead of a bulk transfer. The bytes on the wire are
- * unchanged.
+ * The cryptography of Noise (Noise_XX_25519_ChaChaPoly_SHA256) on node:crypto. Keys are imported once per connection instead of once per message, which
+ * removes most of the overhead of a bulk transfer. The bytes on the wire are unchanged.
  *
  * For `noise({ crypto: noiseCrypto })`. No plaintext is returned before its tag is verified.
  */
@@ -18,6 +17,7 @@ import {
   type KeyObject,
 } from 'node:crypto'
 import type { ICryptoInterface } from '@chainsafe/libp2p-noise'
+import { type EvpCipher, loadEvpCipher } from '../patches/evp-cipher.ts'
 
 /** A Uint8Array, or Noise's own version of Uint8ArrayList. */
 type Bytes = Parameters<ICryptoInterface['hashSHA256']>[0]
@@ -31,6 +31,12 @@ const JOINED_BYTES_MAX = 4 * 1024
 /** RFC 8410: the prefixes of a 32-byte X25519 key in PKCS #8 and in SubjectPublicKeyInfo. */
 const PKCS8_PREFIX = Buffer.from('302e020100300506032b656e04220420', 'hex')
 const SPKI_PREFIX = Buffer.from('302a300506032b656e032100', 'hex')
+
+/** Traffic after which the FFI cipher is worth loading. */
+const BULK_BYTES_MIN = 1024 * 1024
+
+let loaded: EvpCipher | undefined
+let passedBytes = 0
 
 /** By identity: Noise keeps one array for each direction of a connection, and never writes to it. */
 const readyKeys = new WeakMap<Uint8Array, KeyObject>()
@@ -70,6 +76,8 @@ export const noiseCrypto: ICryptoInterface = {
   },
 
   chaCha20Poly1305Encrypt(plaintext, nonce, ad, key) {
+    const evp = ad.byteLength === 0 ? evpFor(plaintext.byteLength) : undefined
+    if (evp !== undefined) return evp.seal(key, nonce, parts(plaintext), plaintext.byteLength)
     const cipher = createCipheriv(CIPHER, ready(key), nonce, OPTIONS)
     if (ad.byteLength > 0) cipher.setAAD(ad, { plaintextLength: plaintext.byteLength })
     const sealed: Uint8Array[] = []
@@ -84,6 +92,8 @@ export const noiseCrypto: ICryptoInterface = {
     const length = sealed.byteLength - TAG_BYTES
     if (length < 0) throw new RangeError('a message shorter than its tag')
     const body = sealed instanceof Uint8Array ? sealed.subarray(0, length) : sealed.sublist(0, length)
+    const evp = ad.byteLength === 0 ? evpFor(length) : undefined
+    if (evp !== undefined) return evp.open(key, nonce, parts(body), length, sealed.subarray(length))
     const decipher = createDecipheriv(CIPHER, ready(key), nonce, OPTIONS)
     if (ad.byteLength > 0) decipher.setAAD(ad, { plaintextLength: length })
     decipher.setAuthTag(sealed.subarray(length))
@@ -93,6 +103,14 @@ export const noiseCrypto: ICryptoInterface = {
     decipher.final()
     return listed(plaintext, sealed)
   },
+}
+
+/** The FFI cipher, once it has loaded. */
+function evpFor(byteLength: number): EvpCipher | undefined {
+  if (passedBytes >= BULK_BYTES_MIN) return loaded
+  passedBytes += byteLength
+  if (passedBytes >= BULK_BYTES_MIN) loaded = loadEvpCipher()
+  return undefined
 }
 
 /** The parts as a list of the same class as `like`, uncopied; joined when that is no list. */

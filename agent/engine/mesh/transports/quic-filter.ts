@@ -15,8 +15,6 @@
 import { setLatest } from '../../../../protocols/latest.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
-import { rangeOf, siteOf } from '../addresses.ts'
-import { CpuBudget } from '../limits/cpu-budget.ts'
 import {
   ACCEPT,
   DROP,
@@ -27,7 +25,9 @@ import {
   loadSetFilter,
   OP,
   UDP,
-} from '../limits/socket-filter.ts'
+} from '../../../linux/sockets/socket-filter.ts'
+import { rangeOf, siteOf } from '../addresses.ts'
+import { CpuBudget } from '../limits/cpu-budget.ts'
 import { quicSockets } from './quic-sockets.ts'
 
 /** What reassembling a tiny frame can cost. */

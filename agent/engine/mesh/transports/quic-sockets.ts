@@ -1,8 +1,7 @@
 /** The UDP sockets of QUIC's native code, which does not reveal them. Nothing else in the agent probes a path's MTU, so that identifies them. */
 import { readdirSync } from 'node:fs'
-import { SOCK } from '../../../linux/libc.ts'
+import { SOCK, SOL_SOCKET } from '../../../linux/libc.ts'
 import { describeSockets, IPPROTO, optionOf, setOption } from '../../../linux/sockets/kernel-sockets.ts'
-import { SOL_SOCKET } from '../limits/socket-filter.ts'
 
 const SO_TYPE = 3
 export const UDP_GRO = 104

@@ -12,8 +12,8 @@
 
 import { existsSync, readFileSync } from 'node:fs'
 import type { Socket } from 'node:net'
+import { descriptorOf } from '../../../../base/node-internals.ts'
 import { AF, requireLibc } from '../../../../linux/libc.ts'
-import { descriptorOf } from '../../../../linux/sockets/descriptors.ts'
 import type { Sockets } from './greeting.ts'
 import { ask, FLAG, field, ipv4, message, NETLINK } from './netlink.ts'
 

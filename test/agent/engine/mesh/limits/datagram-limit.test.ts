@@ -3,7 +3,7 @@ import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { expect, onTestFinished, test, vi } from 'vitest'
 import { DATAGRAMS_MAX, limitDatagrams } from '../../../../../agent/engine/mesh/limits/datagram-limit.ts'
-import { loadSetFilter } from '../../../../../agent/engine/mesh/limits/socket-filter.ts'
+import { loadSetFilter } from '../../../../../agent/linux/sockets/socket-filter.ts'
 
 const MEMBER = 'f1f2f3f4'
 /** Ends each test of what arrives. */

@@ -1,7 +1,5 @@
 /** Socket filters: programs with which the kernel drops packets before the agent reads them (https://docs.kernel.org/networking/filter.html). They need no privileges. */
-
-export const SOL_SOCKET = 1
-const SO_ATTACH_FILTER = 26
+import { type FilterProgram, requireLibc } from '../libc.ts'
 
 /** Classic BPF: an opcode, the jumps if true and if false, and an operand. */
 export type Instruction = [code: number, ifTrue: number, ifFalse: number, operand: number]
@@ -23,10 +21,7 @@ export const UDP = { destinationPort: 2, payload: 8 }
 /** SKF_NET_OFF: offsets from here are in the IP header. */
 export const IP_HEADER = -0x10_0000
 
-export const SOCK_FPROG = { length: 'uint16_t', filter: 'void *' }
-
-/** The value of a SOCK_FPROG. */
-export function assemble(program: Instruction[]): { length: number; filter: Uint32Array } {
+export function assemble(program: Instruction[]): FilterProgram {
   const words = program.flatMap(([code, ifTrue, ifFalse, operand]) => [
     code | (ifTrue << 16) | (ifFalse << 24),
     operand,
@@ -36,16 +31,11 @@ export function assemble(program: Instruction[]): { length: number; filter: Uint
 
 /** Returns a function that replaces the filter of these sockets, and throws if any of them refuses it. */
 export async function loadSetFilter(): Promise<(sockets: number[], program: Instruction[]) => void> {
-  const { default: koffi } = await import('koffi')
-  const libc = koffi.load(null)
-  const SockFprog = koffi.struct(SOCK_FPROG)
-  const set = libc.func('setsockopt', 'int', ['int', 'int', 'int', koffi.pointer(SockFprog), 'uint32_t'])
+  const libc = requireLibc()
   return (sockets, program) => {
     const described = assemble(program)
-    const failed = sockets.filter(
-      (fd) => set(fd, SOL_SOCKET, SO_ATTACH_FILTER, described, koffi.sizeof(SockFprog)) !== 0,
-    )
-    if (failed.length > 0) throw new Error(`setsockopt: errno ${koffi.errno()}`)
+    const failed = sockets.filter((fd) => libc.attachFilter(fd, described) !== 0)
+    if (failed.length > 0) throw new Error(`setsockopt: errno ${libc.errno()}`)
   }
 }
 
