@@ -25,7 +25,7 @@ export function fitsHelper(state: Wanted, { isShared }: { isShared: boolean }): 
 
 /** How much one network's plan takes of the limit that it is closest to. */
 export function loadOf(plan: Plan): number {
-  const { reached = [], forward, denied = [], guests } = plan
+  const { reached, forward, denied, guests } = plan
   return Math.max(
     portSetsIn(plan) / PORT_SETS_MAX,
     (REPEATS * JSON.stringify(plan).length) / RULESET_BYTES_MAX,
@@ -33,6 +33,6 @@ export function loadOf(plan: Plan): number {
   )
 }
 
-function portSetsIn({ input, output = [], reached = [], forward, denied = [], guests }: Plan): number {
+function portSetsIn({ input, output, reached, forward, denied, guests }: Plan): number {
   return [input, output, reached, forward, denied, guests].flat().filter(({ ports }) => ports !== undefined).length
 }

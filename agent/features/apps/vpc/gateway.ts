@@ -133,7 +133,7 @@ export class Gateway implements AsyncDisposable {
 
   /** As the agent sees it. Podman's own number may be from another PID namespace. */
   async pid(): Promise<number> {
-    return (await peerOf(await this.#ready.promise)).pid
+    return peerOf(await this.#ready.promise).pid
   }
 
   async #ask<T>(waiting: Map<string, PromiseWithResolvers<T>>, request: unknown[], signal: AbortSignal): Promise<T> {

@@ -82,7 +82,7 @@ class Relay {
   }
 
   async answer(incoming: IncomingMessage, signal: AbortSignal): Promise<object> {
-    const { uid } = await peerOf(incoming.socket)
+    const { uid } = peerOf(incoming.socket)
     if (this.#calls >= CONNECTIONS_MAX) throw new AgentError('limit', 'the volume driver has too many calls under way')
     this.#calls++
     return await this.#answer(incoming, String(uid), signal).finally(() => this.#calls--)

@@ -45,13 +45,10 @@ export async function serveVolumes([images, mounts, socket, driver, agent]: read
     await mkdir(join(await realpath(mounts), 'images'), { recursive: true })
     const helper = new Helper(await ImageFiles.open(await realpath(images)), await realpath(mounts))
     const limits = { connectionsMax: CONNECTIONS_MAX, maxHeaderSize: CALL_BYTES_MAX, requestTimeout: 0 }
-    const server = await createHelperServer(
-      { ...limits, path: socket ?? VOLUMES_SOCKET },
-      (request, response, caller) => {
-        caller.keep()
-        return helper.answer(request, response)
-      },
-    )
+    const server = createHelperServer({ ...limits, path: socket ?? VOLUMES_SOCKET }, (request, response, caller) => {
+      caller.keep()
+      return helper.answer(request, response)
+    })
     server.timeout = STALL_MS_MAX
     const known = new KnownVolumes(await realpath(images))
     const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts), known)

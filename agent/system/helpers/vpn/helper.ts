@@ -59,7 +59,7 @@ export async function serveVpn([state, scratch, allowFile, socket]: readonly str
       process.kill(process.pid, 'SIGTERM')
     })
     if (!isPassed) await rm(socket, { force: true })
-    const server = await serverFor(machine, changes, socket)
+    const server = serverFor(machine, changes, socket)
     interruptLingering(server)
     await once(server.listen(isPassed ? { fd: SYSTEMD_FIRST_FD } : socket), 'listening')
     const notifier = Notifier.fromEnvironment()
