@@ -14,7 +14,7 @@ import type { ForwardEvent } from '../../agent/features/services/schemas.ts'
 import { freePort, RealAgent, SOURCES, until } from '../support/agents.ts'
 
 /** The end of main before upgrades were thought of: what any later version has to live with. */
-const OLDER = '8828191'
+const OLDER = '88bf8939'
 const SOON_MS_MAX = 60_000
 const POLICY = `
 [[grants]]

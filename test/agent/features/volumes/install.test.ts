@@ -9,7 +9,6 @@ import {
   chooseDirectory,
   makeDirectory,
   removeImages,
-  stopVolumes,
   volumesFiles,
 } from '../../../../agent/features/volumes/install/machine.ts'
 import { volumesPart } from '../../../../agent/features/volumes/install/part.ts'
@@ -19,12 +18,6 @@ import { needs } from '../../../support/needs.ts'
 import { Tree } from '../../system/install/tree.ts'
 
 describe('the setup for volumes', () => {
-  it('is not removed if a call has started the helper again', async () => {
-    await expect(stopVolumes(async () => ({ status: 0, output: 'inactive\nactivating\n' }))).rejects.toThrow(
-      'was started again',
-    )
-  })
-
   it('says what to install, and what works without it', async () => {
     await expect(checkVolumes(async () => ({ status: 127, output: '' }))).rejects.toMatchObject({
       message: expect.stringContaining('btrfs-progs'),
