@@ -6,6 +6,7 @@
 import { createHash, hash } from 'node:crypto'
 import { type Image, imageText } from '../../../protocols/run/app.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
+import { every } from '../../base/loop.ts'
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
 import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
@@ -294,7 +295,6 @@ export class AppImages implements Supply {
     const source = name && { ...name, ...(isPrivate ? { isForApp: true as const } : { isForAnyone: true as const }) }
     using pass = source && passes.issue(source)
     let fetchedBytes = 0
-    using reporting = new DisposableStack()
     let reportedBytes = 0
     const report = () => {
       const bytes = Math.max(fetchedBytes, pass?.sentBytes() ?? 0)
@@ -302,7 +302,7 @@ export class AppImages implements Supply {
       step(bytes > reportedBytes ? `pulled ${showSize(bytes)}` : stalled)
       reportedBytes = bytes
     }
-    reporting.adopt(setInterval(report, PROGRESS_MS), clearInterval)
+    using _reporting = every(PROGRESS_MS, report)
     const onBytes = (count: number) => {
       fetchedBytes += count
     }

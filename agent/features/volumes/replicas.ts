@@ -8,6 +8,7 @@ import {
   VOLUMES_PER_NODE_MAX,
 } from '../../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
+import { every } from '../../base/loop.ts'
 import { Turns } from '../../base/turns.ts'
 import { peerIdOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { Database } from '../../engine/state/database.ts'
@@ -40,7 +41,7 @@ export class Replicas implements AsyncDisposable {
     const { catalog, stores } = deps
     this.#deps = deps
     this.#stack.defer(catalog.onChange((key) => this.#kept.get(key)?.upkeep.changed()))
-    this.#stack.adopt(setInterval(() => this.#tidy(), TIDY_MS).unref(), clearInterval)
+    this.#stack.use(every(TIDY_MS, () => this.#tidy()))
     const copyBytes = () =>
       catalog.ownKeys().reduce((sum, key) => {
         const { store, writing, guest, sizeBytes = 0 } = catalog.own(key) ?? {}

@@ -1,6 +1,7 @@
 /** What a node does for one volume without being asked. The tasks run side by side, so that a long transfer never delays a snapshot. */
 import { nameOf, type Snapshot, TROUBLE_LENGTH_MAX } from '../../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
+import { backoffMs, every } from '../../base/loop.ts'
 import { Copies, type CopiesDeps } from './copies.ts'
 import { Progress } from './progress.ts'
 import type { Replica, Users } from './replica.ts'
@@ -10,8 +11,7 @@ import { Image } from './store.ts'
 const ROUND_MS = 3_000
 /** Without btrfs each increment stays a file, so they are fetched less often. */
 const STREAM_FILES_PAUSE_MS = 30_000
-/** A failing transfer waits twice as long each time, up to this. */
-const RETRY_MS_MAX = 10 * 60_000
+const FETCH_BACKOFF = { firstMs: 1_000, longestMs: 10 * 60_000 }
 /** A transfer can fail because its source went away. That is this node's trouble only if it keeps happening. */
 const FAILURES_TOLERATED = 2
 /** How long a writer that has released the volume waits for a silent node, which may have attached it. */
@@ -39,7 +39,7 @@ export class Upkeep implements AsyncDisposable {
   readonly #replica: Replica
   readonly #deps: UpkeepDeps
   readonly #stopping = new AbortController()
-  readonly #timer: NodeJS.Timeout
+  readonly #rounds = every(ROUND_MS, () => this.round())
   readonly #tasks: Record<TaskName, Task> = {
     tree: { failures: 0, notBeforeMs: 0 },
     size: { failures: 0, notBeforeMs: 0 },
@@ -61,12 +61,11 @@ export class Upkeep implements AsyncDisposable {
     this.#replica = replica
     this.#deps = deps
     this.copies = new Copies(replica, deps)
-    this.#timer = setInterval(() => this.round(), ROUND_MS).unref()
   }
 
   /** Does not wait for the tasks, since one of them may be the caller. */
   stop(): void {
-    clearInterval(this.#timer)
+    this.#rounds[Symbol.dispose]()
     this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
   }
 
@@ -158,8 +157,7 @@ export class Upkeep implements AsyncDisposable {
         network.log.warn({ volume: nameOf(key), task: name, reason: reasonOf(error) }, 'volume.upkeep_failed')
       const isOwn = name === 'tree' || (error instanceof AgentError && error.code === 'limit')
       if (isOwn || task.failures > FAILURES_TOLERATED) task.trouble = reasonOf(error).slice(0, TROUBLE_LENGTH_MAX)
-      task.notBeforeMs =
-        performance.now() + Math.min(name === 'fetch' ? 500 * 2 ** task.failures : ROUND_MS / 2, RETRY_MS_MAX)
+      task.notBeforeMs = performance.now() + (name === 'fetch' ? backoffMs(FETCH_BACKOFF, task.failures) : ROUND_MS / 2)
     }
     try {
       const { tree, size, fetch } = this.#tasks

@@ -11,6 +11,7 @@ import { CIRCUIT_PORTS, VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { CIRCUIT_LEASE_MS, type VpnRequest } from '../../../protocols/vpn/exchange.ts'
 import { untilAborted, withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
+import { every } from '../../base/loop.ts'
 import { sendTo } from '../../base/udp.ts'
 import { peerIdOf, publisherOf } from '../../engine/credentials/keys/peer-id.ts'
 import { isTag, sendTag } from '../../engine/mesh/nat/punch-sockets.ts'
@@ -297,7 +298,7 @@ async function meet(
     if (address === guess.address && port !== 0 && isTag(bytes, tags.peers)) met.resolve({ address, port })
   }
   const knock = () => sendTo(socket, tags.own, guess)
-  const timer = setInterval(knock, KNOCK_MS)
+  using _knocking = every(KNOCK_MS, knock)
   socket.on('message', onMessage)
   try {
     knock()
@@ -305,7 +306,6 @@ async function meet(
     await sendTag(socket, tags.own, place)
     return place
   } finally {
-    clearInterval(timer)
     socket.off('message', onMessage)
   }
 }

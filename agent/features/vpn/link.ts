@@ -8,6 +8,7 @@ import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { decodeProbe, encodeProbe, isToRecord, newNonce, type ProbeKey } from '../../../protocols/vpn/probe.ts'
 import type { DeviceBody } from '../../../protocols/vpn/records.ts'
+import { backoffMs } from '../../base/loop.ts'
 import { isUndialable } from '../../engine/mesh/addresses.ts'
 import { type Place, placeText } from '../../system/helpers/vpn/wanted.ts'
 import type { Circuit } from './settings.ts'
@@ -226,7 +227,7 @@ export class Link {
       return path.misses > 0 || isInDoubt || (path === best && this.isBusy) ? PROBE_MS.busy : PROBE_MS.idle
     const isNeedless = best !== undefined && !isInDoubt && rankOf(path) >= rankOf(best)
     const longestMs = isNeedless ? RETRY_MS.needless : this.isBusy ? RETRY_MS.busy : RETRY_MS.idle
-    return Math.min(RETRY_MS.first * 2 ** (path.misses - 1), longestMs)
+    return backoffMs({ firstMs: RETRY_MS.first / 2, longestMs }, path.misses + 1)
   }
 }
 

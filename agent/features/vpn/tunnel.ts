@@ -10,6 +10,7 @@ import { type DeviceBody, LINKS_MAX, RTT_MS_MAX } from '../../../protocols/vpn/r
 import { withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { every } from '../../base/loop.ts'
 import { Turns } from '../../base/turns.ts'
 import type { NodeKey } from '../../engine/credentials/keys/node-key.ts'
 import { inTurns } from '../../engine/mesh/limits/yielding.ts'
@@ -90,7 +91,7 @@ export class Tunnel implements AsyncDisposable {
   readonly #byProbeId: Map<string, Peer>
   readonly #stopping = new AbortController()
   readonly #turns = new Turns()
-  readonly #timer: NodeJS.Timeout
+  readonly #ticks = every(TICK_MS, () => this.#tick())
   readonly #stunning = new Attempts({ firstMs: 2_000, longestMs: 60_000 })
   /** The turn that has not begun yet. */
   #next: Promise<void> | undefined
@@ -114,7 +115,6 @@ export class Tunnel implements AsyncDisposable {
       { ...own, port, peers: this.peers, siteOf, apply, signal },
       deps.settings.paths.relayed,
     )
-    this.#timer = setInterval(() => this.#tick(), TICK_MS).unref()
   }
 
   /** The UDP ports of the agent's own sockets. */
@@ -134,7 +134,7 @@ export class Tunnel implements AsyncDisposable {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    clearInterval(this.#timer)
+    this.#ticks[Symbol.dispose]()
     this.#stopping.abort(new AgentError('cancelled', 'the VPN is stopping'))
     await this.#turns.take(() => undefined)
     for (const peer of this.peers.values()) peer[Symbol.dispose]()

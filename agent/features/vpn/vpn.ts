@@ -7,6 +7,7 @@ import { subnetFault } from '../../../protocols/vpn/addresses.ts'
 import { publicKeyOf } from '../../../protocols/vpn/probe.ts'
 import { ROUTES_MAX } from '../../../protocols/vpn/records.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
+import { Loop } from '../../base/loop.ts'
 import { VPN_DEVICE } from '../../base/loopback-names.ts'
 import { Turns } from '../../base/turns.ts'
 import { findMember } from '../../engine/networks/member-named.ts'
@@ -38,10 +39,10 @@ export class Vpn implements AsyncDisposable {
   readonly #net: Net
   readonly #turns = new Turns()
   readonly #stopping = new AbortController()
+  readonly #settling = new Loop(() => void this.settle().catch(() => undefined))
   #isOpen = false
   #hasUsedHelper = false
   #fault: AgentError | undefined
-  #retry: NodeJS.Timeout | undefined
 
   constructor(deps: VpnDeps) {
     this.#deps = deps
@@ -51,12 +52,12 @@ export class Vpn implements AsyncDisposable {
   /** Replaces whatever the helper has with what was chosen earlier. The networks must run, or their peers would be removed. */
   open(): void {
     this.#isOpen = true
-    this.#settleLater(0)
+    this.#settling.wake()
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
     this.#isOpen = false
-    clearTimeout(this.#retry)
+    this.#settling[Symbol.dispose]()
     this.#stopping.abort()
     await this.#turns.take(() => this.#stopTunnel())
   }
@@ -259,7 +260,7 @@ export class Vpn implements AsyncDisposable {
       this.#fault = undefined
     } catch (error) {
       this.#fault = error instanceof AgentError ? error : new AgentError('failed', reasonOf(error))
-      this.#settleLater(RETRY_MS)
+      this.#settling.cancel().wake(RETRY_MS)
     }
     if (this.fault !== undefined) throw this.fault
   }
@@ -273,11 +274,6 @@ export class Vpn implements AsyncDisposable {
     const isDue = found ? this.#hasUsedHelper || found.uid === process.getuid?.() : VPN_DEVICE in networkInterfaces()
     if (isDue) await this.#net.clear()
     this.#hasUsedHelper = false
-  }
-
-  #settleLater(ms: number): void {
-    clearTimeout(this.#retry)
-    this.#retry = setTimeout(() => void this.settle().catch(() => undefined), ms).unref()
   }
 
   async #stopTunnel(): Promise<void> {

@@ -4,6 +4,7 @@ import { LEASE_MS_MAX } from '../../../../protocols/records/record.ts'
 import { INSTANCE_KIND, type InstanceBody } from '../../../../protocols/run/instance.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { Loop } from '../../../base/loop.ts'
 import type { Records } from '../../../engine/catalog/records.ts'
 
 /** The longest possible: a name must stay taken while its node is away. Presence shows whether the node is online. */
@@ -20,8 +21,8 @@ export class Announcer implements Disposable {
   readonly #due = new Set<string>()
   /** Names whose last attempt failed. They wait aside, so that they delay no others. */
   readonly #failed = new Set<string>()
+  readonly #retry = new Loop(() => this.#retryFailed())
   #timer: NodeJS.Timeout | undefined
-  #retry: NodeJS.Timeout | undefined
 
   /** `bodyOf` takes a record's name, and gives undefined for an instance that is gone. */
   constructor(records: Records, bodyOf: (name: string) => InstanceBody | undefined, log: Log) {
@@ -32,7 +33,7 @@ export class Announcer implements Disposable {
 
   [Symbol.dispose](): void {
     clearTimeout(this.#timer)
-    clearTimeout(this.#retry)
+    this.#retry[Symbol.dispose]()
   }
 
   changed(name: string): void {
@@ -52,7 +53,7 @@ export class Announcer implements Disposable {
         if (!this.#failed.has(name))
           this.#log.warn({ instance: name, reason: reasonOf(error) }, 'instance.announce_failed')
         this.#failed.add(name)
-        this.#retry ??= setTimeout(() => this.#retryFailed(), RETRY_MS).unref()
+        this.#retry.wake(RETRY_MS)
       }
       this.#timer = setTimeout(() => this.#next(), PAUSE_MS).unref()
       return
@@ -60,7 +61,6 @@ export class Announcer implements Disposable {
   }
 
   #retryFailed(): void {
-    this.#retry = undefined
     for (const name of this.#failed) this.changed(name)
   }
 

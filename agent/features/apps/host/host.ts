@@ -19,6 +19,7 @@ import {
 } from '../../../../protocols/run/instance.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import { largestGroup } from '../../../base/largest-group.ts'
+import { every } from '../../../base/loop.ts'
 import { peerIdOf } from '../../../engine/credentials/keys/peer-id.ts'
 import type { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
 import type { Warning } from '../../../tools/api/schemas.ts'
@@ -123,8 +124,7 @@ export class Host implements AsyncDisposable {
   /** Brings the instances back. Call once the agent serves images. */
   open(): void {
     const isDue = () => this.#sweeper.isUntidy || this.listWithComing().length > 0
-    const timer = setInterval(() => isDue() && this.#sweeper.sweep(), SWEEP_MS).unref()
-    this.#stack.defer(() => clearInterval(timer))
+    this.#stack.use(every(SWEEP_MS, () => isDue() && this.#sweeper.sweep()))
     this.#watch()
     this.#sweeper.sweep()
     this.#swept.resolve(this.#sweeper.done)

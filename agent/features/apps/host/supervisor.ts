@@ -9,6 +9,7 @@ import type { App, AppHealth } from '../../../../protocols/run/app.ts'
 import { type InstanceBody, WHY_LENGTH_MAX } from '../../../../protocols/run/instance.ts'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
 import { reasonOf } from '../../../base/error.ts'
+import { backoffMs } from '../../../base/loop.ts'
 import { showDuration, showSize } from '../../../tools/cli/measures.ts'
 import { type Container, inspect } from '../podman/containers.ts'
 import type { Podman } from '../podman/podman.ts'
@@ -18,7 +19,7 @@ import { closedPortOf, listens } from './port-check.ts'
 import { isPrivileged } from './rights.ts'
 
 /** The wait before a restart doubles from the first to the second, and is reset by a run that lasts STABLE_MS. */
-const BACKOFF_MS = { first: 250, max: 60_000 }
+const BACKOFF = { firstMs: 250, longestMs: 60_000 }
 const STABLE_MS = 10_000
 /** While Podman itself does not answer. */
 const RETRY_MS_MAX = 5_000
@@ -117,7 +118,7 @@ export class Supervisor implements AsyncDisposable {
           return this.#set({ state: 'exited', ...ending })
         if (hasRun) {
           this.#set({ state: 'restarting', ...ending })
-          await delay(backoffMs(failures++), undefined, { signal })
+          await delay(backoffMs(BACKOFF, ++failures), undefined, { signal })
           this.#restarts++
         } else if (!mustStart) {
           // After a reboot, its record still says that it runs.
@@ -134,7 +135,7 @@ export class Supervisor implements AsyncDisposable {
         // A container runs on while Podman's service is down.
         if (isAnswering || !isServing(this.status))
           this.#set({ state: isAnswering || mustStart ? 'failed' : 'unknown', since: Date.now(), why: reasonOf(error) })
-        const waitMs = Math.min(backoffMs(failures++), isAnswering ? BACKOFF_MS.max : RETRY_MS_MAX)
+        const waitMs = Math.min(backoffMs(BACKOFF, ++failures), isAnswering ? BACKOFF.longestMs : RETRY_MS_MAX)
         await delay(waitMs, undefined, { signal }).catch(() => undefined)
       }
     }
@@ -257,10 +258,6 @@ export class Supervisor implements AsyncDisposable {
 /** Whether the instance should get traffic. */
 export function isServing({ state }: Pick<Status, 'state'>): boolean {
   return state === 'running' || state === 'healthy'
-}
-
-function backoffMs(failures: number): number {
-  return Math.min(BACKOFF_MS.first * 2 ** failures, BACKOFF_MS.max)
 }
 
 function restarts({ restart, restartsMax = Infinity }: App, exitCode: number | undefined, count: number): boolean {

@@ -15,6 +15,7 @@ import { NUMBER_MAX } from '../../../../protocols/vpc/vpc.ts'
 import { vpcAddressOf } from '../../../../protocols/vpn/addresses.ts'
 import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
+import { Loop } from '../../../base/loop.ts'
 import type { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
 import type { Warning } from '../../../tools/api/schemas.ts'
 import type { VpnContainers } from '../../vpn/containers.ts'
@@ -51,13 +52,13 @@ export class Addresses implements AsyncDisposable {
   readonly #deps: AddressesDeps
   readonly #onChange: () => void
   readonly #stopping = new AbortController()
+  readonly #updating = new Loop(() => this.update())
   /** By address. */
   readonly #tries = new Map<string, { nextMs: number; fault?: AgentError }>()
   #leases: Lease[]
   #plan: VpcPlan = { containers: [], hosts: {} }
   #isFull = false
   #attaching: Promise<void> | undefined
-  #timer: NodeJS.Timeout | undefined
 
   /** `onChange` runs when an address begins or ceases to work. */
   constructor(deps: AddressesDeps, onChange: () => void) {
@@ -71,7 +72,7 @@ export class Addresses implements AsyncDisposable {
   /** Leaves the addresses as they are. */
   async [Symbol.asyncDispose](): Promise<void> {
     this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
-    clearTimeout(this.#timer)
+    this.#updating[Symbol.dispose]()
     await this.#attaching
     this.#deps.vpn.forget(this.#deps.network.id)
   }
@@ -111,8 +112,7 @@ export class Addresses implements AsyncDisposable {
       this.#attaching ??= this.#attachAll().finally(() => {
         this.#attaching = undefined
       })
-    clearTimeout(this.#timer)
-    if (running.length > 0) this.#timer = setTimeout(() => this.update(), LOOK_MS).unref()
+    if (running.length > 0) this.#updating.wake(LOOK_MS)
   }
 
   /** A number follows from the app's name and slot unless it is taken, so an app usually keeps its address. */

@@ -1,9 +1,10 @@
 /** Open connections that last only while they are allowed. Each is checked again whenever something that rights depend on changes. */
 import type { Duplex } from 'node:stream'
+import { Listeners } from '../../../base/listeners.ts'
 
 export class Permits implements Disposable {
   readonly #checks = new Map<Duplex, () => boolean>()
-  readonly #waiting = new Set<() => void>();
+  readonly #waiting = new Listeners();
 
   [Symbol.dispose](): void {
     for (const stream of this.#checks.keys()) stream.destroy(new Error('the agent is stopping'))
@@ -19,18 +20,17 @@ export class Permits implements Disposable {
 
   recheck(): void {
     for (const [stream, isAllowed] of this.#checks) check(stream, isAllowed)
-    for (const look of this.#waiting) look()
+    this.#waiting.emit()
   }
 
   /** Resolves once something is allowed, or after `msMax`. */
   async until(isAllowed: () => boolean, msMax: number): Promise<void> {
     if (isAllowed()) return
     const { promise, resolve } = Promise.withResolvers<void>()
-    const look = () => isAllowed() && resolve()
     using _timer = setTimeout(resolve, msMax)
-    this.#waiting.add(look)
+    const stopWaiting = this.#waiting.add(() => isAllowed() && resolve())
     await promise
-    this.#waiting.delete(look)
+    stopWaiting()
   }
 }
 

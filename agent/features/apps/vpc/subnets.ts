@@ -11,6 +11,7 @@ import { type App, ITEMS_MAX } from '../../../../protocols/run/app.ts'
 import { instanceId } from '../../../../protocols/run/instance.ts'
 import { ALIAS_PATTERN } from '../../../../protocols/vpc/vpc.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
+import { Loop } from '../../../base/loop.ts'
 import { isReservedHost, LOOPBACK_HOSTS } from '../../../base/reserved-names.ts'
 import type { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
 import type { Warning } from '../../../tools/api/schemas.ts'
@@ -81,8 +82,9 @@ export class Subnets implements Supply, AsyncDisposable {
   readonly #starting = new Set<string>()
   /** Networks are created and removed one at a time. */
   #turn: Promise<unknown> = Promise.resolve()
-  /** Pending refreshes, by their delay. */
-  readonly #timers = new Map<number, NodeJS.Timeout>()
+  readonly #refreshing = new Loop(() => void this.#refresh())
+  /** A loop of its own, so that an earlier refresh does not replace the retry of a gateway. */
+  readonly #retrying = new Loop(() => void this.#refresh())
   /** Whether Podman is known to hold no networks or gateways of this owner. */
   #isEmpty = false
   /** Why the last refresh failed. */
@@ -92,7 +94,7 @@ export class Subnets implements Supply, AsyncDisposable {
 
   constructor(deps: SubnetsDeps) {
     this.#deps = deps
-    const refresh = () => this.#refreshIn(REFRESH_MS)
+    const refresh = () => this.#refreshing.wake(REFRESH_MS)
     this.#inVpn = new Addresses(deps, refresh)
     this.#stack.defer(deps.catalog.onChange(refresh))
     this.#stack.defer(deps.directory.onChange(() => this.#subnets.size > 0 && refresh()))
@@ -102,7 +104,8 @@ export class Subnets implements Supply, AsyncDisposable {
   async [Symbol.asyncDispose](): Promise<void> {
     this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
     this.#stack.dispose()
-    for (const timer of this.#timers.values()) clearTimeout(timer)
+    this.#refreshing[Symbol.dispose]()
+    this.#retrying[Symbol.dispose]()
     await this.#inVpn[Symbol.asyncDispose]()
     await this.#turn
     await Promise.all(this.#subnets.values().map((one) => one.close()))
@@ -181,7 +184,7 @@ export class Subnets implements Supply, AsyncDisposable {
   /** Never rejects: the next refresh repeats what has failed. */
   async changed(instance: Supplied): Promise<void> {
     if (this.#seatsOf(instance).length === 0) return
-    this.#refreshIn(REFRESH_MS)
+    this.#refreshing.wake(REFRESH_MS)
     if (this.#isUsing(instance.container)) await this.#connect([instance]).catch(() => undefined)
   }
 
@@ -213,11 +216,11 @@ export class Subnets implements Supply, AsyncDisposable {
       files.keep([...wanted(), ...gateways(), ...instances().map(({ container }) => container)])
       this.#isEmpty = wasUnused && gateways().length === 0 && !instances().some(({ app }) => app.networkOf)
     })
-    this.#refreshIn(REFRESH_MS)
+    this.#refreshing.wake(REFRESH_MS)
   }
 
   refresh(): void {
-    this.#refreshIn(REFRESH_MS)
+    this.#refreshing.wake(REFRESH_MS)
   }
 
   warnings(): Warning[] {
@@ -481,7 +484,7 @@ export class Subnets implements Supply, AsyncDisposable {
   }
 
   #gatewayOf(subnet: Subnet): Promise<Gateway> {
-    return subnet.gateway(this.#stopping.signal, () => this.#refreshIn(RETRY_MS))
+    return subnet.gateway(this.#stopping.signal, () => this.#retrying.wake(RETRY_MS))
   }
 
   /** The addresses in the VPN of each name in a VPC. None unless the instance has one too. */
@@ -519,15 +522,6 @@ export class Subnets implements Supply, AsyncDisposable {
       }
     }
     return { roster, unlisted }
-  }
-
-  #refreshIn(ms: number): void {
-    if (this.#stopping.signal.aborted || this.#timers.has(ms)) return
-    const refresh = () => {
-      this.#timers.delete(ms)
-      void this.#refresh()
-    }
-    this.#timers.set(ms, setTimeout(refresh, ms).unref())
   }
 
   /** Never rejects. The next sweep repeats what has failed. */

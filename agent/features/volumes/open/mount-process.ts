@@ -6,6 +6,7 @@ import { once } from 'node:events'
 import { parseAs } from '../../../../protocols/schema.ts'
 import { fileEntry } from '../../../../protocols/volume-files/files.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
+import { every } from '../../../base/loop.ts'
 import type { Entry } from '../../../system/helpers/volumes/disks.ts'
 import { Client } from '../../../tools/api/client.ts'
 import { AgentTree } from './agent-tree.ts'
@@ -32,7 +33,7 @@ try {
     process.kill(process.pid, 'SIGKILL')
   }
   for (const event of ['exit', 'SIGTERM', 'SIGINT', 'SIGHUP']) process.once(event, abandon)
-  setInterval(() => void tree.keep().catch(() => {}), KEEP_EVERY_MS)
+  every(KEEP_EVERY_MS, () => void tree.keep().catch(() => {}))
   report({})
   await serving
   process.off('exit', abandon).exit()

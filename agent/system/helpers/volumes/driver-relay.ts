@@ -13,6 +13,7 @@ import type { Socket } from 'node:net'
 import { basename, dirname, join } from 'node:path'
 import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
+import { Loop } from '../../../base/loop.ts'
 import { Turns } from '../../../base/turns.ts'
 import { O_PATH } from '../../../linux/files/exact-path.ts'
 import { peerOf, USER_HEADER } from '../../../linux/sockets/socket-peer.ts'
@@ -70,10 +71,10 @@ class Relay {
   /** The `Unmount`s that the agent has not had yet, by user and name. */
   readonly #missed = new Map<string, Use>()
   readonly #telling = new Turns()
+  readonly #retry = new Loop(() => void this.#tellMissed())
   /** The pass that has not begun yet. */
   #nextTelling: Promise<void> | undefined
   #calls = 0
-  #timer: NodeJS.Timeout | undefined
 
   constructor(agentSocket: string, mounts: string, known: KnownVolumes) {
     this.#agentSocket = agentSocket
@@ -145,14 +146,14 @@ class Relay {
   #tellMissed(): Promise<void> {
     this.#nextTelling ??= this.#telling.take(async () => {
       this.#nextTelling = undefined
-      clearTimeout(this.#timer)
+      this.#retry.cancel()
       for (const [key, { uid, Name }] of this.#missed) {
         try {
           await this.#ask('/VolumeDriver.Unmount', uid, JSON.stringify({ Name }), withTimeout(MISSED.answerMsMax))
         } catch (error) {
           // A refusal is an answer too.
           if (!(error instanceof AgentError && error.code === 'usage')) {
-            this.#timer = setTimeout(() => void this.#tellMissed(), MISSED.everyMs).unref()
+            this.#retry.wake(MISSED.everyMs)
             return
           }
         }

@@ -15,6 +15,7 @@ import type { Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { untilAborted } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
+import { every } from '../../../base/loop.ts'
 import { Turns } from '../../../base/turns.ts'
 import { mountLines, unescapedPath } from '../../../linux/files/mount-table.ts'
 import type { ImageState } from './disks.ts'
@@ -363,9 +364,9 @@ export class Image {
       if (/^(wait_for_partner|fifo_open)/.test(place))
         refused.abort(new AgentError('corrupt', "the snapshot's stream copies from a FIFO"))
     }
-    const watch = setInterval(() => void checkWait(), FIFO_CHECK_MS)
+    const watch = every(FIFO_CHECK_MS, checkWait)
     const failure = await receiver.done
-    clearInterval(watch)
+    watch[Symbol.dispose]()
     if (!failure) await untilAborted(fed, signal)
     signal.throwIfAborted()
     refused.signal.throwIfAborted()

@@ -124,7 +124,7 @@ it('keeps the writer that it knows, and notes that others are hidden', async () 
 })
 
 it('keeps its deletion while a crowd hides the member that has yet to hear of it', async () => {
-  vi.useFakeTimers({ toFake: ['setInterval'] })
+  vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout', 'performance'] })
   onTestFinished(() => void vi.useRealTimers())
   await using at = site()
   for (let nth = 0; nth < ENTRIES_MAX; nth++) at.say(`invented${nth}`, {}, { ...EMPTY, store: undefined })
@@ -138,7 +138,7 @@ it('keeps its deletion while a crowd hides the member that has yet to hear of it
 })
 
 it('says that a copy is gone, and does not make it again, while a crowd hides records', async () => {
-  vi.useFakeTimers({ toFake: ['setInterval'] })
+  vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout', 'performance'] })
   onTestFinished(() => void vi.useRealTimers())
   await using at = site()
   const { catalog, replicas } = at.volumes
