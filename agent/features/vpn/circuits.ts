@@ -31,8 +31,6 @@ import { openRequest, readReply, writeReply } from './streams.ts'
 const BUILD_MS_MAX = 15_000
 const MEET_MS_MAX = 3_000
 const KNOCK_MS = 100
-/** Circuits that one neighbour can have this node relay. */
-const CIRCUITS_PER_MEMBER_MAX = 32
 const RENEW_MS = CIRCUIT_LEASE_MS / 4
 /** A relay that was on a failed route costs this much more, for a while. */
 const FAILURE = { penaltyMs: 1_000, keptMs: 60_000 }
@@ -58,10 +56,10 @@ export class Circuits {
   readonly #deps: CircuitsDeps
   /** By `keyOf`. */
   readonly #relayed: Map<string, Relayed>
-  /** The neighbour that has asked, for each circuit that is being built. */
-  readonly #building = new Set<{ from: string }>()
   /** Of the circuits that this node is the source of. */
   readonly #renewedMs = new WeakMap<Path, number>()
+  /** How many circuits this node is building as a relay. */
+  #building = 0
   #failures: { relays: string[]; atMs: number }[] = []
 
   constructor(deps: CircuitsDeps, relayed: readonly Relayed[]) {
@@ -143,11 +141,10 @@ export class Circuits {
       return writeReply(stream)
     }
     if (!this.#mayRelay(circuit)) return writeReply(stream, { error: 'denied' })
-    if (!this.#hasRoom(from, circuit)) return writeReply(stream, { error: 'busy' })
+    if (!this.#hasRoom(circuit)) return writeReply(stream, { error: 'busy' })
     using stack = new DisposableStack()
-    const building = { from }
-    this.#building.add(building)
-    stack.defer(() => void this.#building.delete(building))
+    this.#building++
+    stack.defer(() => void this.#building--)
     const near = stack.adopt(await this.#freeSocket(), (socket) => socket.close())
     const far = stack.adopt(await this.#freeSocket(), (socket) => socket.close())
     const [nearPort, farPort] = [near.address().port, far.address().port]
@@ -267,12 +264,9 @@ export class Circuits {
   }
 
   /** A circuit that is being renewed does not count against itself. */
-  #hasRoom(from: string, circuit: Circuit): boolean {
-    const askers = [...this.#relayed].flatMap(([key, { route }]) =>
-      key === keyOf(circuit) ? [] : [route[route.indexOf(this.#deps.self) - 1]],
-    )
-    const all = [...this.#building.values().map((one) => one.from), ...askers]
-    return all.length < CIRCUITS_MAX && all.filter((one) => one === from).length < CIRCUITS_PER_MEMBER_MAX
+  #hasRoom(circuit: Circuit): boolean {
+    const others = this.#relayed.size - Number(this.#relayed.has(keyOf(circuit)))
+    return others + this.#building < CIRCUITS_MAX
   }
 
   async #freeSocket(): Promise<Socket> {

@@ -14,13 +14,10 @@ const [asker, relay, target] = Array.from({ length: 3 }, ephemeralNodeKey) as [N
 const siteOf = (id: string) =>
   ({ network: { id, allows: () => true }, deviceOf: () => ({ member: {} }) }) as unknown as Site
 
-it.each([
-  { full: 'the relay', count: CIRCUITS_MAX, from: 'another' },
-  { full: 'the asker', count: 32, from: asker.peerId },
-])('refuses a circuit when $full has its $count, and keeps those', async ({ count, from }) => {
-  const held = Array.from({ length: count }, (_, nth) => ({
+it('refuses a circuit when the relay is full, and keeps the others', async () => {
+  const held = Array.from({ length: CIRCUITS_MAX }, (_, nth) => ({
     network: 'home',
-    route: [from, relay.peerId, `to${nth}`],
+    route: ['another', relay.peerId, `to${nth}`],
     sides: [],
     untilMs: Date.now() + 60_000,
   }))
@@ -35,7 +32,7 @@ it.each([
   const stream = { write, writeFrame: write } as unknown as TunnelStream
   await circuits.answer(siteOf('home'), asker.peerId, { op: 'carry', path, port: 1, tags: newTags() }, stream)
   expect(reply).toContain('busy')
-  expect(circuits.relayed()).toHaveLength(count)
+  expect(circuits.relayed()).toHaveLength(CIRCUITS_MAX)
 })
 
 describe('the target of a circuit', () => {
