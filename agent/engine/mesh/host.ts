@@ -5,6 +5,7 @@
  * Peers are identified by peer id strings, and streams are the only libp2p objects exposed to other folders. A peer
  * reported by `onPeer` has authenticated (Noise or TLS), passed the gate and completed identify.
  */
+
 import { randomBytes } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection, IdentifyResult, Libp2p, PeerId, Stream } from '@libp2p/interface'
@@ -14,6 +15,7 @@ import { WireError } from '../../../protocols/error.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
+import { Listeners } from '../../base/listeners.ts'
 import type { Log } from '../../base/log.ts'
 import type { NodeKey } from '../credentials/keys/node-key.ts'
 import { fromStranger, hostIn, parseAddress, siteOf } from './addresses.ts'
@@ -110,9 +112,9 @@ export class Host implements Streams, AsyncDisposable {
   readonly #identifying: Identifying
   /** The connection reported to `onPeer` for each peer. */
   readonly #reported = new Map<string, Connection>()
-  readonly #onPeer = new Set<(peerId: string, direction: Direction) => void>()
-  readonly #onGone = new Set<(peerId: string, wasGraceful: boolean) => void>()
-  readonly #onFound = new Set<(found: Found) => void>()
+  readonly #onPeer = new Listeners<[peerId: string, direction: Direction]>()
+  readonly #onGone = new Listeners<[peerId: string, wasGraceful: boolean]>()
+  readonly #onFound = new Listeners<[found: Found]>()
   /** Each peer's latest connection, which the disconnect event does not include. */
   readonly #latest = new Map<string, Connection>()
   readonly #strangersTime: StrangersTime
@@ -394,20 +396,17 @@ export class Host implements Streams, AsyncDisposable {
 
   /** Reports each peer that connects from now on, once it is usable. Returns an unsubscribe function. */
   onPeer(listener: (peerId: string, direction: Direction) => void): () => void {
-    this.#onPeer.add(listener)
-    return () => void this.#onPeer.delete(listener)
+    return this.#onPeer.add(listener)
   }
 
   /** Reports each peer that disconnects; `wasGraceful` if the peer itself closed the connection cleanly. */
   onPeerGone(listener: (peerId: string, wasGraceful: boolean) => void): () => void {
-    this.#onGone.add(listener)
-    return () => void this.#onGone.delete(listener)
+    return this.#onGone.add(listener)
   }
 
   /** Reports peers discovered on the LAN or in the DHT, possibly more than once. */
   onFound(listener: (found: Found) => void): () => void {
-    this.#onFound.add(listener)
-    return () => void this.#onFound.delete(listener)
+    return this.#onFound.add(listener)
   }
 
   /**
@@ -576,7 +575,7 @@ export class Host implements Streams, AsyncDisposable {
       const connection = this.#latest.get(peerId)
       this.#latest.delete(peerId)
       this.#reported.delete(peerId)
-      for (const listener of this.#onGone) listener(peerId, connection !== undefined && closedGracefully(connection))
+      this.#onGone.emit(peerId, connection !== undefined && closedGracefully(connection))
     })
     node.addEventListener('connection:close', ({ detail }) => {
       if (this.#liveness.isDead(detail)) this.#dialler.noteStalled(detail, ofMembers.has(detail))
@@ -594,7 +593,7 @@ export class Host implements Streams, AsyncDisposable {
     this.#identifying.add(connection)
     if (this.#reported.get(peerId)?.status === 'open') return
     this.#reported.set(peerId, connection)
-    for (const listener of this.#onPeer) listener(peerId, connection.direction)
+    this.#onPeer.emit(peerId, connection.direction)
   }
 
   /** When a connection closes, reports the peer again on its remaining connection so that protocols restart there. */
@@ -608,7 +607,7 @@ export class Host implements Streams, AsyncDisposable {
     const addresses = fromStranger(found.addresses, found.peerId, () => this.#node.getMultiaddrs())
     if (found.peerId === this.peerId || addresses.length === 0) return
     if (lanSender !== undefined) this.#addressClaims.noteLan(lanSender, found.peerId, addresses)
-    for (const listener of this.#onFound) listener({ ...found, addresses })
+    this.#onFound.emit({ ...found, addresses })
   }
 
   #noteClaim(from: Connection | undefined, peerId: string, addresses: Multiaddr[]): void {

@@ -12,9 +12,11 @@
  * On a saturated link, the sender's ping waits behind its own data. So a node that has only been receiving sends a
  * heartbeat every second or so.
  */
+
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection } from '@libp2p/interface'
 import type { Log } from '../../base/log.ts'
+import { every } from '../../base/loop.ts'
 import { muxerOf, transportOf } from './patches/connection.ts'
 import { readStatusOf } from './patches/message-streams.ts'
 
@@ -80,7 +82,7 @@ export class Liveness implements Disposable {
   readonly #log: Log
   readonly #isUsed: (connection: Connection) => boolean
   readonly #dead = new WeakSet<Connection>()
-  #timer: NodeJS.Timeout | undefined
+  #ticks: Disposable | undefined
 
   constructor(log: Log, isUsed: (connection: Connection) => boolean) {
     this.#log = log
@@ -122,7 +124,7 @@ export class Liveness implements Disposable {
       return send(data)
     }
     connection.addEventListener('close', () => this.#forget(connection.id), { once: true })
-    this.#timer ??= setInterval(() => this.#look(), TICK_MS).unref()
+    this.#ticks ??= every(TICK_MS, () => this.#look())
     void this.#ask(link, ANSWER_MS)
     link.measuredMs = Number.NEGATIVE_INFINITY
   }
@@ -159,7 +161,7 @@ export class Liveness implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
+    this.#ticks?.[Symbol.dispose]()
     this.#links.clear()
   }
 
@@ -238,8 +240,8 @@ export class Liveness implements Disposable {
   #forget(id: string): void {
     this.#links.delete(id)
     if (this.#links.size > 0) return
-    clearInterval(this.#timer)
-    this.#timer = undefined
+    this.#ticks?.[Symbol.dispose]()
+    this.#ticks = undefined
   }
 }
 

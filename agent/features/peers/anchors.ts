@@ -17,7 +17,7 @@ import type { MemberView } from '../../engine/catalog/members.ts'
 import { peerIdOf, publisherOf } from '../../engine/credentials/keys/peer-id.ts'
 import { withPeer } from '../../engine/mesh/addresses.ts'
 import type { Host } from '../../engine/mesh/host.ts'
-import { backoffMs } from '../../engine/mesh/peering/candidates.ts'
+import { redialMs } from '../../engine/mesh/peering/candidates.ts'
 import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import { migrate, transaction } from '../../engine/state/database.ts'
 
@@ -181,7 +181,7 @@ export class Anchors implements Disposable {
     } else if (attempts.connectedMs !== undefined) {
       attempts.losses = now - attempts.connectedMs > REST_MS_MAX ? 1 : attempts.losses + 1
       attempts.connectedMs = undefined
-      attempts.dueMs = now + backoffMs(attempts.losses, REST_MS_MAX, Math.random)
+      attempts.dueMs = now + redialMs(attempts.losses, REST_MS_MAX, Math.random)
     }
     return attempts
   }
@@ -199,7 +199,7 @@ export class Anchors implements Disposable {
       this.#network.log.debug({ peerId, reason: reasonOf(error) }, 'dial.failed')
     }
     const maxMs = RETRY_MS_MAX[isIssuer(anchor) ? 'issuer' : 'other']
-    attempts.dueMs = performance.now() + backoffMs(++attempts.failures, maxMs, Math.random)
+    attempts.dueMs = performance.now() + redialMs(++attempts.failures, maxMs, Math.random)
   }
 }
 

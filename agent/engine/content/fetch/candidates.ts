@@ -3,7 +3,9 @@
  * had nothing yet are retried with backoff while others deliver. Once no source delivers, peers with a different piece
  * list are tried, and finally unresponsive ones. They also get a chance while strangers deliver too slowly: see `relief`.
  */
+
 import { untilAborted } from '../../../base/abort.ts'
+import { backoffMs } from '../../../base/loop.ts'
 import type { FetchOptions } from '../content.ts'
 
 /** An honest peer responds within a round trip. A slower one may be overloaded, so it gets more time once no other is left. */
@@ -11,8 +13,7 @@ export const HASTE_MS = 4_000
 /** How long to wait for new sources before retrying known ones. In a small network the DHT answers within this time. */
 const SEARCH_MS_MAX = 50
 /** Exponential backoff for a peer that had nothing or was unreachable. */
-const PAUSE_MS_MIN = 250
-const PAUSE_MS_MAX = 8_000
+const PAUSE = { firstMs: 250, longestMs: 8_000 }
 /** Stop waiting for a peer that still has nothing after this many retries (about two seconds). */
 const COMING_PAUSES_MAX = 3
 /** Retry delay for a peer that failed midway, while others deliver. */
@@ -143,7 +144,7 @@ export class Candidates implements Disposable {
       (other) => this.#init.isTrusted(other) || !this.#init.isTrusted(peerId),
     )
     if (rivals.length >= BACKOFFS_MAX) return
-    const pauseMs = Math.min(PAUSE_MS_MAX, PAUSE_MS_MIN * 2 ** pauses)
+    const pauseMs = backoffMs(PAUSE, pauses + 1)
     this.#backoffs.set(peerId, { dueMs: performance.now() + pauseMs, pauses })
   }
 

@@ -14,6 +14,7 @@ import { fromHex } from '../../../../protocols/hex.ts'
 import { BLOB_BYTES_MAX } from '../../../../protocols/pieces/tree.ts'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
+import { every } from '../../../base/loop.ts'
 import { BULK_BYTES_MIN } from '../bulk/runs.ts'
 import type { FetchOptions } from '../content.ts'
 import type { BlobDownload } from '../downloads.ts'
@@ -262,13 +263,13 @@ export class FetchJob {
     // join() comes right after the constructor.
     await Promise.resolve()
     let failure: { error: unknown } | undefined
-    const relieving = setInterval(() => this.#relieve(), this.#init.limits.hasteMs)
+    const relieving = every(this.#init.limits.hasteMs, () => this.#relieve())
     try {
       await this.#fetch()
     } catch (error) {
       failure = { error: this.#stopping.signal.aborted ? this.#stopping.signal.reason : error }
     }
-    clearInterval(relieving)
+    relieving[Symbol.dispose]()
     this.#filling.swarm?.end()
     this.#stopping.abort(new AgentError('cancelled', 'the fetch is over'))
     this.#candidates[Symbol.dispose]()
@@ -481,7 +482,7 @@ export class FetchJob {
   /** A slow member's slots stay taken for long, so waiting for one counts as being late. */
   async #takeSlots(run: Run, held: DisposableStack): Promise<void> {
     const { slots, strangers, limits } = this.#init
-    using _late = setInterval(() => this.#grace(run), limits.pieceMs)
+    using _late = every(limits.pieceMs, () => this.#grace(run))
     const { peerId } = run.source
     const isStranger = this.#isStranger(peerId)
     held.defer(await (isStranger ? strangers.byPeer : slots).take(peerId, run.signal))

@@ -4,8 +4,10 @@
  *
  * The rate is that of all watched transfers together, since they share this node's link.
  */
+
 import { createHash } from 'node:crypto'
 import { AgentError } from '../../../base/error.ts'
+import { Loop } from '../../../base/loop.ts'
 import type { BlobSource } from '../content.ts'
 import { isCancelledByUser } from '../downloads.ts'
 
@@ -36,18 +38,18 @@ export class MinimumRate {
 
   /** Calls `hasUpstream` at most once, and ends the transfer if that resolves with true. While `isResting`, nothing is expected of the members. */
   watch(sizeBytes: number, hasUpstream: (signal: AbortSignal) => Promise<boolean>, isResting = () => false): Watch {
-    const [slow, over] = [new AbortController(), new AbortController()]
+    const slow = new AbortController()
+    const checkMs = this.#graceMs / CHECKS_PER_GRACE
     const graceMs = this.#graceMs + (sizeBytes / 2 ** 30) * GRACE_MS_PER_GIB
     let sinceMs = performance.now()
-    const check = async () => {
+    const checks = new Loop(async (signal) => {
       const nowMs = performance.now()
       if (isResting()) sinceMs = nowMs
-      if (nowMs < Math.max(this.#paidMs, sinceMs + graceMs)) return
-      clearInterval(timer)
-      if (await hasUpstream(over.signal).catch(() => false))
+      if (nowMs < Math.max(this.#paidMs, sinceMs + graceMs)) checks.wake(checkMs)
+      else if (await hasUpstream(signal).catch(() => false))
         slow.abort(new AgentError('not-found', 'the members that have it are too slow'))
-    }
-    const timer = setInterval(() => void check(), this.#graceMs / CHECKS_PER_GRACE).unref()
+    })
+    checks.wake(checkMs)
     return {
       signal: slow.signal,
       received: (bytes) => {
@@ -55,10 +57,7 @@ export class MinimumRate {
         const paidMs = Math.max(this.#paidMs, nowMs) + (bytes * 1_000) / RATE_BYTES_MIN
         this.#paidMs = Math.min(paidMs, nowMs + this.#graceMs)
       },
-      [Symbol.dispose]: () => {
-        clearInterval(timer)
-        over.abort()
-      },
+      [Symbol.dispose]: () => checks[Symbol.dispose](),
     }
   }
 }

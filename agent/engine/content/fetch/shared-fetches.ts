@@ -23,6 +23,7 @@ import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { publisherOf } from '../../credentials/keys/peer-id.ts'
+import { exchange } from '../../mesh/requests.ts'
 import type { Streams } from '../../mesh/streams.ts'
 import type { BlobFetcher, FetchOptions } from '../content.ts'
 
@@ -274,10 +275,9 @@ export class SharedFetches implements AsyncDisposable {
   }
 
   async #answer(stream: Stream, peerId: string, network: string): Promise<void> {
-    const frames = new Frames(stream)
     const { signal } = this.#stopping
-    await answerUpstream(frames, (request) => this.#stateFor(request, peerId, network), signal)
-    await frames.close(signal)
+    const stateFor = (request: UpstreamRequest) => this.#stateFor(request, peerId, network)
+    await exchange(stream, signal, (frames) => answerUpstream(frames, stateFor, signal))
   }
 
   async #stateFor({ ask, digest: bytes }: UpstreamRequest, peerId: string, network: string): Promise<UpstreamState> {

@@ -3,12 +3,14 @@
  * the disk's sync rate. Until the sync, a row records the boot id, so that blobs at risk from a power cut are dropped
  * at the next start (blob-directory.ts). Killing the process loses nothing.
  */
+
 import { randomUUID } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import { dirname } from 'node:path'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { Loop } from '../../../base/loop.ts'
 import { syncPath } from '../../state/disk.ts'
 import type { BlobIndex } from './blob-index.ts'
 
@@ -25,8 +27,7 @@ type Init = { index: Pick<BlobIndex, 'synced'>; pathOf: (digest: Digest) => stri
 export class LateSync implements AsyncDisposable {
   readonly #init: Init
   readonly #waiting = new Set<Digest>()
-  #timer: NodeJS.Timeout | undefined
-  #running: Promise<void> | undefined
+  readonly #batches = new Loop(() => this.#sync())
   /** By performance.now(). */
   #endMs = Number.POSITIVE_INFINITY
 
@@ -36,23 +37,14 @@ export class LateSync implements AsyncDisposable {
 
   add(digest: Digest): void {
     this.#waiting.add(digest)
-    this.#timer ??= setTimeout(() => this.#begin(), this.#init.delayMs ?? DELAY_MS).unref()
+    this.#batches.wake(this.#init.delayMs ?? DELAY_MS)
   }
 
   /** Syncs until the queue is empty or time runs out. */
   async [Symbol.asyncDispose](): Promise<void> {
     this.#endMs = performance.now() + LAST_MS_MAX
-    await this.#running
-    clearTimeout(this.#timer)
+    await this.#batches[Symbol.asyncDispose]()
     await this.#sync()
-  }
-
-  #begin(): void {
-    this.#running = this.#sync().finally(() => {
-      this.#running = undefined
-      this.#timer = undefined
-      for (const digest of this.#waiting) this.add(digest)
-    })
   }
 
   async #sync(): Promise<void> {

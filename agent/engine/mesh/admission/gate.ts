@@ -8,6 +8,7 @@
  * one. A transport with built-in encryption and streams (QUIC) passes only the second hook. It must supply the connection's first stream for the hello
  * (`streamed`), or it is refused.
  */
+
 import {
   type Connection,
   type ConnectionEncrypter,
@@ -23,7 +24,6 @@ import {
 } from '@libp2p/interface'
 import { peerIdFromString } from '@libp2p/peer-id'
 import { WireError } from '../../../../protocols/error.ts'
-import { Frames } from '../../../../protocols/frame.ts'
 import {
   type Admission,
   answer,
@@ -45,8 +45,11 @@ import type { Token } from '../../../../protocols/membership/token.ts'
 import { NAME_PATTERN } from '../../../../protocols/membership/words.ts'
 import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
+import { Listeners } from '../../../base/listeners.ts'
 import type { Log } from '../../../base/log.ts'
+import { every } from '../../../base/loop.ts'
 import { peerIdOf, publisherOf } from '../../credentials/keys/peer-id.ts'
+import { exchange } from '../requests.ts'
 import {
   type Dialler,
   deliverRevocation,
@@ -58,7 +61,7 @@ import {
 } from './admitted.ts'
 import { exchangeHello, HELLO_MS_MAX, onFirstStream } from './exchange.ts'
 import { JoinAttempt } from './join-attempt.ts'
-import { type Refusal, refusal, refusalIn, toError, without } from './refusals.ts'
+import { type Refusal, refusal, refusalIn, without } from './refusals.ts'
 
 /** How often certificates are checked for expiry. Revocations take effect immediately (`recheck`). */
 const CHECK_MS = 1_000
@@ -123,12 +126,12 @@ export class Gate implements Disposable {
   readonly #joinedMs = new Map<string, number>()
   /** The networks' `reprieves` at the last check, and when they last grew, from performance.now(). */
   #undone = { count: 0, ms: 0 }
-  readonly #listeners = new Set<(peerId: string) => void>()
+  readonly #listeners = new Listeners<[peerId: string]>()
   /** Passes to present to relays, by the relay's peer id. */
   readonly passes = new Map<string, Pass>()
   readonly #doors = new Set<Door>()
   #connections: GateComponents['connectionManager'] | undefined
-  #timer: NodeJS.Timeout | undefined
+  #checks: Disposable | undefined
 
   constructor(options: GateOptions) {
     this.#options = options
@@ -256,13 +259,12 @@ export class Gate implements Disposable {
 
   /** Reports when a peer's memberships are proven or change, possibly before the connection is usable. Returns an unsubscribe function. */
   onProven(listener: (peerId: string) => void): () => void {
-    this.#listeners.add(listener)
-    return () => void this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   /** Reports all connected peers to the listeners of `onProven`. */
   reconsider(): void {
-    for (const peerId of this.#live.keys()) for (const listener of this.#listeners) listener(peerId)
+    for (const peerId of this.#live.keys()) this.#listeners.emit(peerId)
   }
 
   /** Connected members of the network. */
@@ -304,15 +306,15 @@ export class Gate implements Disposable {
     const greetedMs = performance.now()
     const stream = await connection.newStream(HELLO_PROTOCOL, { signal: limited, runOnLimitedConnection: true })
     try {
-      const greeting = await this.#greet(this.#helloOptions(connection.remotePeer, new Frames(stream), limited))
-      const refused = await greeting.afterwards
-      const admission = without(greeting, refused)
-      this.#replace(peerId, admission, refused)
-      for (const live of this.#live.get(peerId) ?? []) live.greetedMs = greetedMs
-      await stream.close({ signal: limited })
-      return admission
+      return await exchange(stream, limited, async (frames) => {
+        const greeting = await this.#greet(this.#helloOptions(connection.remotePeer, frames, limited))
+        const refused = await greeting.afterwards
+        const admission = without(greeting, refused)
+        this.#replace(peerId, admission, refused)
+        for (const live of this.#live.get(peerId) ?? []) live.greetedMs = greetedMs
+        return admission
+      })
     } catch (cause) {
-      stream.abort(toError(cause))
       throw refusal(peerId, cause)
     }
   }
@@ -349,8 +351,8 @@ export class Gate implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
-    this.#timer = undefined
+    this.#checks?.[Symbol.dispose]()
+    this.#checks = undefined
   }
 
   /** Runs the hello on a new secure channel. Never rejects: the connection gater reads the outcome. */
@@ -413,7 +415,7 @@ export class Gate implements Disposable {
     this.#live.set(peerId, [...(this.#live.get(peerId) ?? []), live])
     this.#remember(peerId, members)
     raw.addEventListener('close', () => this.#forget(live), { once: true })
-    this.#timer ??= setInterval(() => this.#check(), CHECK_MS).unref()
+    this.#checks ??= every(CHECK_MS, () => this.#check())
     this.#reportAdmitted(live)
     if (!('afterwards' in greeting)) return
     greeting.afterwards.then(
@@ -470,7 +472,7 @@ export class Gate implements Disposable {
     if (rest.length > 0) this.#live.set(live.peerId, rest)
     else this.#live.delete(live.peerId)
     // The remaining connection may have proven something else.
-    if (rest.length > 0) for (const listener of this.#listeners) listener(live.peerId)
+    if (rest.length > 0) this.#listeners.emit(live.peerId)
     if (this.#live.size === 0) this[Symbol.dispose]()
   }
 
@@ -511,11 +513,11 @@ export class Gate implements Disposable {
     const peer = connection.remotePeer
     const signal = AbortSignal.timeout(HELLO_MS_MAX)
     try {
-      this.#replace(peer.toString(), await this.#answer(this.#helloOptions(peer, new Frames(stream), signal)), [])
-      await stream.close({ signal })
+      await exchange(stream, signal, async (frames) => {
+        this.#replace(peer.toString(), await this.#answer(this.#helloOptions(peer, frames, signal)), [])
+      })
     } catch (error) {
       this.#log.debug({ peerId: peer.toString(), reason: reasonOf(error) }, 'hello.failed')
-      stream.abort(toError(error))
     }
   }
 
@@ -548,7 +550,7 @@ export class Gate implements Disposable {
     const networks = admission.members.length
     this.#log.debug({ peerId, direction, networks, open: admission.open }, 'hello.admitted')
     this.#options.onAdmitted?.(peerId, admission, direction)
-    for (const listener of this.#listeners) listener(peerId)
+    this.#listeners.emit(peerId)
   }
 
   #reportRefused(refusal: Refusal): void {

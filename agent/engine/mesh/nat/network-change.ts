@@ -4,10 +4,11 @@
  *
  * It polls instead of using netlink, which takes twenty lines instead of a native module and costs 0.2 ms per second.
  */
+
 import { readFileSync } from 'node:fs'
 import { networkInterfaces } from 'node:os'
-import { setTimeout as delay } from 'node:timers/promises'
 import type { Log } from '../../../base/log.ts'
+import { every } from '../../../base/loop.ts'
 import { VPN_DEVICE } from '../../../base/loopback-names.ts'
 import { gatewayIn } from './gateway.ts'
 
@@ -31,63 +32,38 @@ export type NetworkChangeOptions = {
   surroundings?: () => string
   now?: () => number
   monotonic?: () => number
-  rest?: (ms: number, signal: AbortSignal) => Promise<unknown>
 }
 
-export class NetworkChange implements AsyncDisposable {
-  readonly #options: NetworkChangeOptions
-  readonly #stopping = new AbortController()
-  #work: Promise<void> = Promise.resolve()
-
-  private constructor(options: NetworkChangeOptions) {
-    this.#options = options
-  }
-
-  static start(options: NetworkChangeOptions): NetworkChange {
-    const change = new NetworkChange(options)
-    change.#work = change.#run()
-    return change
-  }
-
-  async [Symbol.asyncDispose](): Promise<void> {
-    this.#stopping.abort()
-    await this.#work
-  }
-
-  async #run(): Promise<void> {
-    const { onChange, log, surroundings = here, rest = restFor } = this.#options
-    const { now = Date.now, monotonic = () => performance.now() } = this.#options
-    const { signal } = this.#stopping
-    let told = surroundings()
-    let last = told
-    let unsettled = 0
-    let [wallMs, lookMs] = [now(), monotonic()]
-    while (!signal.aborted) {
-      await rest(LOOK_MS, signal).catch(() => undefined)
-      if (signal.aborted) return
-      const [wall, look] = [now(), monotonic()]
-      // Sleep stops only the monotonic clock; a stopped process is late by both clocks.
-      const lateMs = Math.max(wall - wallMs, look - lookMs) - LOOK_MS
-      ;[wallMs, lookMs] = [wall, look]
-      let seen = last
-      try {
-        seen = surroundings()
-      } catch (error) {
-        // For example, no file descriptor is free.
-        log.info({ err: error }, 'network.check_failed')
-      }
-      const isSettled = seen === last || ++unsettled >= UNSETTLED_MAX
-      last = seen
-      if (seen !== told && isSettled) {
-        log.info({ routes: seen.split('\n').at(-1) }, 'network.changed')
-        ;[told, unsettled] = [seen, 0]
-        onChange('moved')
-      } else if (lateMs >= SLEPT_MS_MIN) {
-        log.info({ seconds: Math.round(lateMs / 1_000) }, 'machine.woke')
-        onChange('woke')
-      }
+/** Polls until the result is disposed. */
+export function watchNetwork(options: NetworkChangeOptions): Disposable {
+  const { onChange, log, surroundings = here, now = Date.now, monotonic = () => performance.now() } = options
+  let told = surroundings()
+  let last = told
+  let unsettled = 0
+  let [wallMs, lookMs] = [now(), monotonic()]
+  return every(LOOK_MS, () => {
+    const [wall, look] = [now(), monotonic()]
+    // Sleep stops only the monotonic clock; a stopped process is late by both clocks.
+    const lateMs = Math.max(wall - wallMs, look - lookMs) - LOOK_MS
+    ;[wallMs, lookMs] = [wall, look]
+    let seen = last
+    try {
+      seen = surroundings()
+    } catch (error) {
+      // For example, no file descriptor is free.
+      log.info({ err: error }, 'network.check_failed')
     }
-  }
+    const isSettled = seen === last || ++unsettled >= UNSETTLED_MAX
+    last = seen
+    if (seen !== told && isSettled) {
+      log.info({ routes: seen.split('\n').at(-1) }, 'network.changed')
+      ;[told, unsettled] = [seen, 0]
+      onChange('moved')
+    } else if (lateMs >= SLEPT_MS_MIN) {
+      log.info({ seconds: Math.round(lateMs / 1_000) }, 'machine.woke')
+      onChange('woke')
+    }
+  })
 }
 
 /** All addresses but those of loopback and the VPN, and the default routes. */
@@ -113,8 +89,4 @@ function read(path: string): string {
     // Not Linux: rely on addresses alone.
     return ''
   }
-}
-
-function restFor(ms: number, signal: AbortSignal): Promise<unknown> {
-  return delay(ms, undefined, { signal, ref: false })
 }

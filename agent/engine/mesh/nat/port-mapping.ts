@@ -7,12 +7,15 @@
  * Mapped addresses are announced only in closed networks, and only if they are public. A router with a private external address is behind another NAT,
  * which has no mapping.
  */
+
 import { setTimeout as delay } from 'node:timers/promises'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../../../protocols/error.ts'
 import { withTimeout } from '../../../base/abort.ts'
 import { reasonOf } from '../../../base/error.ts'
+import { Listeners } from '../../../base/listeners.ts'
 import type { Log } from '../../../base/log.ts'
+import { backoffMs } from '../../../base/loop.ts'
 import { isPublicHost } from '../addresses.ts'
 import { defaultGateway, type Gateway } from './gateway.ts'
 import { NatPmp, type Transport } from './nat-pmp.ts'
@@ -24,8 +27,7 @@ const RENEW_MS = 5 * 60_000
 /** How often the route is polled, in case the machine has moved. */
 const LOOK_MS = 5_000
 /** Retry delay: the router may have been starting, or its owner may have just enabled mapping. */
-const RETRY_MS = 60_000
-const RETRY_MAX_MS = 30 * 60_000
+const RETRY = { firstMs: 2 * 60_000, longestMs: 30 * 60_000 }
 /** For a whole round: two protocols, each with its own timeouts, and several ports. */
 const ROUND_MS_MAX = 20_000
 const GIVE_BACK_MS_MAX = 1_000
@@ -83,7 +85,7 @@ export type PortMappingOptions = {
 export class PortMapping implements AsyncDisposable {
   readonly #options: PortMappingOptions
   readonly #stopping = new AbortController()
-  readonly #listeners = new Set<() => void>()
+  readonly #listeners = new Listeners()
   #work: Promise<void> = Promise.resolve()
   #view: MappingView = { state: 'asking', ports: [] }
 
@@ -115,8 +117,7 @@ export class PortMapping implements AsyncDisposable {
 
   /** Reports changes of the mapped addresses. Returns an unsubscribe function. */
   onChange(listener: () => void): () => void {
-    this.#listeners.add(listener)
-    return () => void this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   /** Releases the ports if the router responds promptly. */
@@ -128,13 +129,13 @@ export class PortMapping implements AsyncDisposable {
   async #run(): Promise<void> {
     const { signal } = this.#stopping
     const { gateway: find = defaultGateway } = this.#options
-    let retryMs = RETRY_MS
+    let failures = 0
     while (!signal.aborted) {
       const gateway = await find()
       const restMs = await this.#hold(gateway)
       if (signal.aborted) return
-      retryMs = restMs === undefined ? Math.min(retryMs * 2, RETRY_MAX_MS) : RETRY_MS
-      await this.#rest(restMs ?? retryMs, gateway)
+      failures = restMs === undefined ? failures + 1 : 0
+      await this.#rest(restMs ?? backoffMs(RETRY, failures), gateway)
     }
   }
 
@@ -233,7 +234,7 @@ export class PortMapping implements AsyncDisposable {
   #tell(view: MappingView): void {
     const before = String(this.addresses())
     this.#view = view
-    if (String(this.addresses()) !== before) for (const listener of this.#listeners) listener()
+    if (String(this.addresses()) !== before) this.#listeners.emit()
   }
 }
 

@@ -2,6 +2,7 @@
  * The datagrams of hole punching (protocols/punch/spec.md): sending tags to one endpoint or to many ports, and listening on many sockets. The
  * specification bounds each of these, and a signal cancels them.
  */
+
 import { timingSafeEqual } from 'node:crypto'
 import type { RemoteInfo, Socket } from 'node:dgram'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -12,6 +13,7 @@ import {
   PUNCH_TAG_BYTES,
 } from '../../../../protocols/punch/punch.ts'
 import type { Place } from '../../../../protocols/reflect/reflect.ts'
+import { every } from '../../../base/loop.ts'
 import { sendTo } from '../../../base/udp.ts'
 import { openSocket } from './stun-client.ts'
 
@@ -72,7 +74,7 @@ export class ManySockets implements AsyncDisposable {
   /** The caller takes ownership of this socket. */
   readonly met: Promise<Socket>
   readonly #sockets: Set<Socket>
-  readonly #timer: NodeJS.Timeout
+  readonly #knocking: Disposable
 
   private constructor(sockets: Socket[], tags: Tags, place: Place) {
     this.#sockets = new Set(sockets)
@@ -90,7 +92,7 @@ export class ManySockets implements AsyncDisposable {
       for (const socket of sockets) if (this.#sockets.has(socket)) sendTo(socket, tags.own, place)
     }
     knock()
-    this.#timer = setInterval(knock, AGAIN_MS).unref()
+    this.#knocking = every(AGAIN_MS, knock)
   }
 
   static async open(tags: Tags, place: Place, localPort = () => 0): Promise<ManySockets> {
@@ -102,7 +104,7 @@ export class ManySockets implements AsyncDisposable {
 
   /** Closes the sockets that were not picked. */
   async [Symbol.asyncDispose](): Promise<void> {
-    clearInterval(this.#timer)
+    this.#knocking[Symbol.dispose]()
     for (const socket of this.#sockets) socket.close()
     this.#sockets.clear()
   }

@@ -7,11 +7,11 @@
 
 import type { Stream } from '@libp2p/interface'
 import { setLatest } from '../../../../protocols/latest.ts'
-import type { PunchRefusal } from '../../../../protocols/punch/punch.ts'
-import { PUNCH_PROTOCOL } from '../../../../protocols/punch/punch.ts'
+import { PUNCH_PROTOCOL, type PunchRefusal } from '../../../../protocols/punch/punch.ts'
 import { withTimeout } from '../../../base/abort.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { backoffMs, every } from '../../../base/loop.ts'
 import { isPublicHost } from '../addresses.ts'
 import { isFirstToDial } from '../admission/duplicates.ts'
 import type { Link } from '../connections.ts'
@@ -24,8 +24,7 @@ const ATTEMPT_MS_MAX = 25_000
 const TICK_MS = 500
 /** Delay after a relayed connection opens, since a direct dial may still succeed. */
 const FIRST_MS = 1_000
-const BACKOFF_FIRST_MS = 30_000
-const BACKOFF_MAX_MS = 30 * 60_000
+const BACKOFF = { firstMs: 30_000, longestMs: 30 * 60_000 }
 /** A punched connection that ends sooner counts as a failure. */
 const LASTED_MS = 60_000
 /** Concurrent attempts, inbound and outbound together: each may have 256 sockets open. */
@@ -56,12 +55,12 @@ export class Puncher implements AsyncDisposable {
   /** Attempts in progress, by peer id. */
   readonly #trying = new Map<string, Promise<void>>()
   readonly #stopping = new AbortController()
-  readonly #timer: NodeJS.Timeout | undefined
+  readonly #ticks: Disposable | undefined
 
   constructor(options: PuncherOptions) {
     this.#options = options
     this.#now = options.now ?? Date.now
-    if (this.#deps !== undefined) this.#timer = setInterval(() => this.#tick(), TICK_MS).unref()
+    if (this.#deps !== undefined) this.#ticks = every(TICK_MS, () => this.#tick())
   }
 
   /** Punches holes to members of a network until disposed. */
@@ -77,7 +76,7 @@ export class Puncher implements AsyncDisposable {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    clearInterval(this.#timer)
+    this.#ticks?.[Symbol.dispose]()
     this.#stopping.abort(new Error('the agent is stopping'))
     await Promise.all(this.#trying.values())
   }
@@ -159,9 +158,8 @@ export class Puncher implements AsyncDisposable {
   }
 
   #failed(known: Known): void {
-    const backoffMs = Math.min(BACKOFF_MAX_MS, BACKOFF_FIRST_MS * 2 ** Math.min(known.failures, 10))
     known.failures++
-    known.dueMs = this.#now() + backoffMs * (1 + Math.random() / 2)
+    known.dueMs = this.#now() + backoffMs(BACKOFF, known.failures) * (1 + Math.random() / 2)
   }
 
   #of(peerId: string, nowMs: number): Known {

@@ -1,10 +1,12 @@
 /** Reachability from outside: port mappings on the router, the addresses announced in closed networks, and reacting to network changes. */
+
 import { multiaddr } from '@multiformats/multiaddr'
+import { Listeners } from '../../../base/listeners.ts'
 import type { Log } from '../../../base/log.ts'
 import { portIn } from '../addresses.ts'
 import type { Host } from '../host.ts'
 import type { MeshConfig } from '../keys.ts'
-import { NetworkChange } from './network-change.ts'
+import { watchNetwork } from './network-change.ts'
 import { type MappingView, type Port, PortMapping } from './port-mapping.ts'
 
 /** A node normally listens on one port of each kind. */
@@ -24,16 +26,16 @@ type NetworkListener = { networkChanged(): void }
 export class Reach implements AsyncDisposable {
   readonly #deps: ReachDeps
   readonly #mapping: PortMapping | undefined
-  readonly #change: NetworkChange
-  readonly #networkListeners = new Set<NetworkListener>()
-  readonly #listeners = new Set<() => void>()
+  readonly #change: Disposable
+  readonly #networkListeners = new Listeners()
+  readonly #addressListeners = new Listeners()
 
   constructor(deps: ReachDeps) {
     const { config, log } = deps
     this.#deps = deps
     this.#mapping = config.portMapping ? PortMapping.start({ ports: () => this.#ports(), log }) : undefined
-    this.#mapping?.onChange(() => this.#tellAddresses())
-    this.#change = NetworkChange.start({ onChange: () => this.#begin(), log })
+    this.#mapping?.onChange(() => this.#addressListeners.emit())
+    this.#change = watchNetwork({ onChange: () => this.#begin(), log })
   }
 
   /** Addresses, with peer id, at which members can dial this node. External ones come first, since there are few of them. */
@@ -49,28 +51,23 @@ export class Reach implements AsyncDisposable {
 
   /** Calls the listener when the addresses may have changed. Returns a function that unsubscribes. */
   onAddresses(listener: () => void): () => void {
-    this.#listeners.add(listener)
-    return () => void this.#listeners.delete(listener)
+    return this.#addressListeners.add(listener)
   }
 
   /** Notifies the listener whenever the machine changes networks or wakes from sleep. */
   onNetworkChange(listener: NetworkListener): void {
-    this.#networkListeners.add(listener)
+    this.#networkListeners.add(() => listener.networkChanged())
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    await this.#change[Symbol.asyncDispose]()
+    this.#change[Symbol.dispose]()
     await this.#mapping?.[Symbol.asyncDispose]()
   }
 
   #begin(): void {
     this.#deps.host.dropDead()
-    for (const listener of this.#networkListeners) listener.networkChanged()
-    this.#tellAddresses()
-  }
-
-  #tellAddresses(): void {
-    for (const listener of this.#listeners) listener()
+    this.#networkListeners.emit()
+    this.#addressListeners.emit()
   }
 
   /** The distinct IPv4 listening ports. */

@@ -9,7 +9,7 @@ import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { parseAddress, peerIdIn } from '../addresses.ts'
 import type { Host } from '../host.ts'
-import { backoffMs } from './candidates.ts'
+import { redialMs } from './candidates.ts'
 
 /** A bootstrap that restarts is back within this. */
 const BACKOFF_MAX_MS = 30_000
@@ -146,7 +146,7 @@ export class Bootstraps {
       entry.reason = reasonOf(error)
       entry.state = stateAfter(entry.reason)
       const maxMs = enoughPeers ? BACKOFF_UNHURRIED_MAX_MS : BACKOFF_MAX_MS
-      entry.dueMs = nowMs + (entry.state === 'self' ? SELF_MS : backoffMs(entry.failures, maxMs, this.#random))
+      entry.dueMs = nowMs + (entry.state === 'self' ? SELF_MS : redialMs(entry.failures, maxMs, this.#random))
       if (named === undefined) entry.peerId = undefined
       this.#log.debug({ address: entry.text, state: entry.state, reason: entry.reason }, 'bootstrap.failed')
     } finally {

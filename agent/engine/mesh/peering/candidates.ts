@@ -2,7 +2,9 @@
  * Dial candidates from the LAN, the peer book, the DHT and other members, each with the time of its next attempt. It
  * does no I/O and has no clock, so that its rules are easy to test: back-off with jitter, priority, and a size limit.
  */
+
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
+import { backoffMs } from '../../../base/loop.ts'
 import { hostIn, isPublicHost, rangeOf } from '../addresses.ts'
 import { isFirstToDial } from '../admission/duplicates.ts'
 import type { AddressClaims } from './address-claims.ts'
@@ -155,7 +157,7 @@ export class Candidates {
     known.failures++
     known.sightedMs = undefined
     known.heardMs = nowMs
-    known.dueMs = nowMs + backoffMs(known.failures, BACKOFF_MAX_MS, this.#random)
+    known.dueMs = nowMs + redialMs(known.failures, BACKOFF_MAX_MS, this.#random)
   }
 
   /**
@@ -253,8 +255,8 @@ function rangesOf(addresses: readonly Multiaddr[]): string[] {
 }
 
 /** Doubles from one second up to `maxMs`, with a jitter of 50 to 100 % so that retries spread out. */
-export function backoffMs(failures: number, maxMs: number, random: () => number): number {
-  const fullMs = Math.min(maxMs, BACKOFF_FIRST_MS * 2 ** Math.min(failures - 1, 30))
+export function redialMs(failures: number, maxMs: number, random: () => number): number {
+  const fullMs = backoffMs({ firstMs: BACKOFF_FIRST_MS, longestMs: maxMs }, failures)
   return fullMs * (0.5 + random() / 2)
 }
 

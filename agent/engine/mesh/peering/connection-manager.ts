@@ -16,10 +16,12 @@
  * Members of a network with too few connections are wanted regardless of the limits: they are dialled first and never
  * trimmed.
  */
+
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { withTimeout } from '../../../base/abort.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { backoffMs, Loop } from '../../../base/loop.ts'
 import { hostIn, siteOf } from '../addresses.ts'
 import type { Link } from '../connections.ts'
 import type { Direction, Found, Host } from '../host.ts'
@@ -61,8 +63,7 @@ const REMEMBERED_MAX = 64
 /** Head start for remembered peers that this node has dialled. Longer than SECOND_MS in candidates.ts. */
 const DIALLED_AHEAD_MS = 3_000
 /** While more peers are needed: how soon a new peer is asked for others, and the longest interval when none turn up. */
-const ASK_FIRST_MS = 500
-const ASK_MAX_MS = 30 * 60_000
+const ASK = { firstMs: 500, longestMs: 30 * 60_000 }
 /**
  * The first time we look for our neighbours in the DHT, and how often after that: it connects to up to twenty of them
  * for a while.
@@ -134,9 +135,9 @@ export class ConnectionManager implements AsyncDisposable {
   readonly #unlisten: (() => void)[] = []
   /** Work begun by a tick and not awaited by it. */
   readonly #work = new Set<Promise<void>>()
-  #timer: NodeJS.Timeout | undefined
-  #soonTimer: NodeJS.Timeout | undefined
-  #askMs = ASK_FIRST_MS
+  readonly #ticks = new Loop(() => this.#tick(), { keepsAlive: true })
+  /** How often peers were asked for more peers since the last one connected. */
+  #asks = 0
   #askDueMs = Number.POSITIVE_INFINITY
   #neighboursDueMs: number
   #addresses: string
@@ -170,7 +171,6 @@ export class ConnectionManager implements AsyncDisposable {
       connectionManager.#host.onPeerGone((peerId, wasGraceful) => connectionManager.#gone(peerId, wasGraceful)),
     )
     for (const { peerId, direction } of connectionManager.#host.links()) connectionManager.#connected(peerId, direction)
-    connectionManager.#timer = setInterval(() => connectionManager.#tick(), TICK_MS)
     connectionManager.#tick()
     return connectionManager
   }
@@ -203,8 +203,7 @@ export class ConnectionManager implements AsyncDisposable {
 
   /** Stops dialling, and waits for the dials in flight. Connections stay until the host is disposed. */
   async [Symbol.asyncDispose](): Promise<void> {
-    clearInterval(this.#timer)
-    clearTimeout(this.#soonTimer)
+    this.#ticks[Symbol.dispose]()
     for (const unlisten of this.#unlisten) unlisten()
     this.#stopping.abort()
     for (const link of this.#host.links()) await this.#remember(link.peerId, link)
@@ -224,15 +223,7 @@ export class ConnectionManager implements AsyncDisposable {
 
   #found({ peerId, addresses, by }: Found): void {
     this.#candidates.hear(peerId, addresses, by, Date.now())
-    this.#tickSoon()
-  }
-
-  #tickSoon(): void {
-    if (this.#soonTimer !== undefined) return
-    this.#soonTimer = setTimeout(() => {
-      this.#soonTimer = undefined
-      this.#tick()
-    }, SOON_MS)
+    this.#ticks.wake(SOON_MS)
   }
 
   #connected(peerId: string, direction: Direction): void {
@@ -246,8 +237,8 @@ export class ConnectionManager implements AsyncDisposable {
     this.#log.info({ peerId, direction }, 'peer.connected')
     this.#begin(this.#remember(peerId, arrival))
     if (links.length >= this.#wanted) return
-    this.#askMs = ASK_FIRST_MS
-    this.#askDueMs = Math.min(this.#askDueMs, Date.now() + ASK_FIRST_MS)
+    this.#asks = 0
+    this.#askDueMs = Math.min(this.#askDueMs, Date.now() + ASK.firstMs)
   }
 
   #gone(peerId: string, wasGraceful: boolean): void {
@@ -265,7 +256,7 @@ export class ConnectionManager implements AsyncDisposable {
       this.#candidates.dismiss(peerId, untilMs)
       this.#bootstraps.rest(peerId, untilMs)
     }
-    this.#tickSoon()
+    this.#ticks.wake(SOON_MS)
   }
 
   /** Whether this node can do without a peer for a while. Strangers never make up for a member. */
@@ -279,7 +270,7 @@ export class ConnectionManager implements AsyncDisposable {
   }
 
   #tick(): void {
-    if (this.#stopping.signal.aborted) return
+    this.#ticks.wake(TICK_MS)
     const now = Date.now()
     const links = this.#host.links()
     if (now >= this.#addressesDueMs) this.#watchAddresses(now)
@@ -447,8 +438,7 @@ export class ConnectionManager implements AsyncDisposable {
     const members = links.filter(({ peerId, direction }) => direction === 'outbound' && this.#isMember(peerId))
     const dialled = members.length + this.#dialledSites(links).size
     if (now >= this.#askDueMs && (links.length < this.#wanted || dialled < this.#chosenMax)) {
-      this.#askDueMs = now + this.#askMs * (1 + this.#random())
-      this.#askMs = Math.min(this.#askMs * 2, ASK_MAX_MS)
+      this.#askDueMs = now + backoffMs(ASK, ++this.#asks) * (1 + this.#random())
       this.#begin(this.#host.askPeers(signal()))
     }
     if (now >= this.#neighboursDueMs) {

@@ -19,6 +19,7 @@ import type { RemoteInfo, Socket } from 'node:dgram'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { type Answer, AUTHORITATIVE_ANSWER, decode, encode, type Packet } from 'dns-packet'
 import type { Log } from '../../../base/log.ts'
+import { every } from '../../../base/loop.ts'
 import { cpuMs } from '../../../base/slices.ts'
 import type { NodeKey } from '../../credentials/keys/node-key.ts'
 import { publisherOf } from '../../credentials/keys/peer-id.ts'
@@ -83,7 +84,7 @@ export class Lan implements AsyncDisposable {
   readonly #name = `${randomBytes(16).toString('hex')}.${SERVICE}`
   readonly #budget = new CpuBudget(SHARE)
   readonly #budgets = new Map<string, CpuBudget>()
-  #timers: NodeJS.Timeout[] = []
+  #timers: Disposable[] = []
   #copy: { address: string; ms: number } | undefined
   /** For the last machine that announced our peer id. */
   #proof: string | undefined
@@ -109,7 +110,7 @@ export class Lan implements AsyncDisposable {
   ask(): void {
     this.#stopTimers()
     this.#timers = SERIES_MS.map((ms) => setTimeout(() => this.#query(), ms).unref())
-    this.#timers.push(setInterval(() => this.#query(), ASK_EVERY_MS).unref())
+    this.#timers.push(every(ASK_EVERY_MS, () => this.#query()))
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -127,7 +128,7 @@ export class Lan implements AsyncDisposable {
   }
 
   #stopTimers(): void {
-    for (const timer of this.#timers) clearTimeout(timer)
+    for (const timer of this.#timers) timer[Symbol.dispose]()
   }
 
   #query(): void {

@@ -4,11 +4,13 @@
  * A provider record is stored for 48 h by the closest peers known when it was announced. It is therefore announced again when the first peer appears, as
  * the network fills up, and twice a day. Nothing fails for lack of peers: an isolated node announces later and finds no providers.
  */
+
 import type { KadDHT } from '@libp2p/kad-dht'
 import { CID } from 'multiformats/cid'
 import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { Loop } from '../../../base/loop.ts'
 
 /** A lookup and up to 20 messages each: a node with more than this must announce by record only. */
 const PROVIDED_MAX = 10_000
@@ -43,8 +45,8 @@ export class Providers implements AsyncDisposable {
   readonly #announcing = new Set<Promise<void>>()
   readonly #stopping = new AbortController()
   readonly #unlisten: () => void
-  #timer: NodeJS.Timeout | undefined
-  #freshTimer: NodeJS.Timeout | undefined
+  readonly #rounds = new Loop(() => this.#announceAll())
+  readonly #freshRounds = new Loop(() => this.#announceFresh())
   #round = 0
 
   private constructor(options: ProvidersOptions) {
@@ -70,7 +72,7 @@ export class Providers implements AsyncDisposable {
     }
     this.#provided.set(cid, parsed)
     this.#fresh.add(cid)
-    this.#freshTimer ??= setTimeout(() => this.#announceFresh(), ANNOUNCE_AFTER_MS).unref()
+    this.#freshRounds.wake(ANNOUNCE_AFTER_MS)
   }
 
   /** Stops announcing a CID. Existing records last up to 48 h, and peers that follow them get a negative answer. */
@@ -108,8 +110,8 @@ export class Providers implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     this.#unlisten()
-    clearTimeout(this.#timer)
-    clearTimeout(this.#freshTimer)
+    this.#rounds[Symbol.dispose]()
+    this.#freshRounds[Symbol.dispose]()
     this.#queue.clear()
     this.#stopping.abort()
     await Promise.all(this.#announcing)
@@ -117,12 +119,10 @@ export class Providers implements AsyncDisposable {
 
   /** A peer connected: begins the rounds, unless they run. */
   #arrive(): void {
-    if (this.#timer !== undefined) return
-    this.#timer = setTimeout(() => this.#announceAll(), ROUNDS_MS[0]).unref()
+    if (this.#round === 0) this.#rounds.wake(ROUNDS_MS[0])
   }
 
   #announceFresh(): void {
-    this.#freshTimer = undefined
     const fresh = [...this.#fresh]
     this.#fresh.clear()
     this.#enqueue(fresh)
@@ -133,9 +133,7 @@ export class Providers implements AsyncDisposable {
     const alone = this.#host.connected().length === 0
     const due = [...this.#provided].filter(([, cid]) => this.#round !== RETRY_ROUND || !this.#answered.has(cid))
     this.#round = alone ? 0 : this.#round + 1
-    this.#timer = alone
-      ? undefined
-      : setTimeout(() => this.#announceAll(), ROUNDS_MS[this.#round] ?? ROUND_EVERY_MS).unref()
+    if (!alone) this.#rounds.wake(ROUNDS_MS[this.#round] ?? ROUND_EVERY_MS)
     this.#fresh.clear()
     this.#enqueue(due.map(([text]) => text))
   }

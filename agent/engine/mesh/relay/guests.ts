@@ -4,6 +4,7 @@
  *
  * As a relay, this node admits guests only for members that may invite, are connected to it, and may use it as a relay.
  */
+
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
@@ -13,6 +14,7 @@ import { sameBytes } from '../../../../protocols/membership/statement.ts'
 import { RELAY_GUEST_PROTOCOL } from '../../../../protocols/relay/exchange.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { every } from '../../../base/loop.ts'
 import { peerIdOf } from '../../credentials/keys/peer-id.ts'
 import { dialable, hostIn, rangeOf, withPeer } from '../addresses.ts'
 import { GUEST_MS_MAX } from '../admission/admitted.ts'
@@ -174,7 +176,7 @@ export class Guests implements AsyncDisposable {
     if (others.length >= GUESTS_MAX) yieldingTo(guest, others).cut('the guest had to make room for another')
     this.#carried.add(guest)
     // Repeatedly, since a member may be revoked, or lose its grant, later.
-    using _deadline = setInterval(() => isWaiting(guest) && cut('the guest did not join in time'), GUEST_MS_MAX).unref()
+    using _deadline = every(GUEST_MS_MAX, () => isWaiting(guest) && cut('the guest did not join in time'))
     try {
       await relays.carryGuest(stream, peerId, hexOf(pass.network), peerIdOf(pass.issuer))
     } finally {

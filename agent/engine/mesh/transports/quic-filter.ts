@@ -15,6 +15,7 @@
 import { setLatest } from '../../../../protocols/latest.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
+import { every } from '../../../base/loop.ts'
 import {
   ACCEPT,
   DROP,
@@ -85,7 +86,7 @@ export class QuicFilter implements Disposable {
   readonly #ports: number[] = []
   readonly #memberRanges: () => string[]
   #state: 'open' | keyof typeof DRAINING = 'open'
-  #refreshing: NodeJS.Timeout | undefined
+  #refreshing: Disposable | undefined
   #pauses = 0
   #attach: ReturnType<typeof loadSetFilter> | undefined
 
@@ -131,8 +132,8 @@ export class QuicFilter implements Disposable {
     if (state === this.#state) return
     this.#state = state
     this.#log.info({ state }, 'quic.ports_restricted')
-    clearInterval(this.#refreshing)
-    if (state !== 'open') this.#refreshing = setInterval(() => this.#apply(), RESERVED_LOOK_MS).unref()
+    this.#refreshing?.[Symbol.dispose]()
+    if (state !== 'open') this.#refreshing = every(RESERVED_LOOK_MS, () => this.#apply())
     this.#apply()
   }
 

@@ -5,7 +5,7 @@ import { MinimumRate } from '../../../../../agent/engine/content/fetch/minimum-r
 const KIB = 1024
 const hasUpstream = async () => true
 
-beforeEach(() => void vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval', 'performance'] }))
+beforeEach(() => void vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout', 'performance'] }))
 afterEach(() => void vi.useRealTimers())
 
 async function receive(watches: { received(bytes: number): void }[], bytesPerSecond: number, seconds: number) {

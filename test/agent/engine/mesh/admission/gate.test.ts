@@ -477,7 +477,7 @@ describe('a token', () => {
 })
 
 it('repeats the hello with every peer in turn, although the first ones always refuse', async () => {
-  vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
+  vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout'], shouldAdvanceTime: true })
   onTestFinished(() => void vi.useRealTimers())
   const member = await start(Object.assign(home.member(), { open: true }))
   const gate = member.gate as Gate

@@ -1,16 +1,20 @@
 /** A machine that comes elsewhere, or slept, with a clock and surroundings of the test's own. */
-import { describe, expect, it } from 'vitest'
-import { type Change, NetworkChange } from '../../../../../agent/engine/mesh/nat/network-change.ts'
+import { afterEach, describe, expect, it, vi } from 'vitest'
+import { type Change, watchNetwork } from '../../../../../agent/engine/mesh/nat/network-change.ts'
 import { quiet } from '../nodes.ts'
+
+const LOOK_MS = 500
+
+afterEach(() => void vi.useRealTimers())
 
 /** Each step is a look, in time after the one before unless it says otherwise. */
 async function looks(
   steps: { surroundings?: string; wallMs?: number; monotonicMs?: number }[],
 ): Promise<[number, Change][]> {
   const told: [number, Change][] = []
-  const done = Promise.withResolvers<void>()
   let [step, wall, monotonic, seen] = [-1, 0, 0, 'home']
-  const change = NetworkChange.start({
+  vi.useFakeTimers()
+  using _watch = watchNetwork({
     onChange: (what) => told.push([step, what]),
     log: quiet,
     surroundings: () => {
@@ -19,23 +23,18 @@ async function looks(
     },
     now: () => wall,
     monotonic: () => monotonic,
-    rest: async (ms, signal) => {
-      const next = steps[++step]
-      if (next === undefined) {
-        done.resolve()
-        return await new Promise((resolve) => signal.addEventListener('abort', resolve))
-      }
-      wall += next.wallMs ?? ms
-      monotonic += next.monotonicMs ?? ms
-      seen = next.surroundings ?? seen
-    },
   })
-  await done.promise
-  await change[Symbol.asyncDispose]()
+  for (const next of steps) {
+    step++
+    wall += next.wallMs ?? LOOK_MS
+    monotonic += next.monotonicMs ?? LOOK_MS
+    seen = next.surroundings ?? seen
+    await vi.advanceTimersByTimeAsync(LOOK_MS)
+  }
   return told
 }
 
-describe('NetworkChange', () => {
+describe('watchNetwork', () => {
   it('tells of another network once its addresses stay, and of one that never rests all the same', async () => {
     expect(await looks([{}, { surroundings: 'none' }, { surroundings: 'cafe' }, {}, {}])).toEqual([[3, 'moved']])
     const restless = Array.from({ length: 7 }, (_, nth) => ({ surroundings: `flapping ${nth}` }))

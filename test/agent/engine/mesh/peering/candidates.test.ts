@@ -3,7 +3,7 @@ import { BlockList } from 'node:net'
 import { multiaddr } from '@multiformats/multiaddr'
 import * as fc from 'fast-check'
 import { describe, expect, test, vi } from 'vitest'
-import { backoffMs, Candidates, spread } from '../../../../../agent/engine/mesh/peering/candidates.ts'
+import { Candidates, redialMs, spread } from '../../../../../agent/engine/mesh/peering/candidates.ts'
 
 const at = [multiaddr('/ip4/192.0.2.1/tcp/7477')]
 const nobody = () => false
@@ -191,7 +191,7 @@ describe('Candidates', () => {
         fc.integer({ min: 1, max: 1_000 }),
         fc.double({ min: 0, max: 0.999, noNaN: true }),
         (failures, random) => {
-          const ms = backoffMs(failures, 300_000, () => random)
+          const ms = redialMs(failures, 300_000, () => random)
           const full = Math.min(300_000, 1_000 * 2 ** (failures - 1))
           expect(ms).toBeGreaterThanOrEqual(full / 2)
           expect(ms).toBeLessThanOrEqual(full)

@@ -144,7 +144,7 @@ it.each(['strangers', 'members without the grant'])(
     using _uncounted = vi.spyOn(relay.gate, 'guestsOf').mockReturnValue([])
     using _admitted = vi.spyOn(relay.gate, 'admitted').mockReturnValue(admission)
     using carry = vi.spyOn(relay.relays, 'carryGuest').mockReturnValue(new Promise(() => undefined))
-    using timers = vi.spyOn(globalThis, 'setInterval')
+    using timers = vi.spyOn(globalThis, 'setTimeout')
     const open = () => carry.mock.calls.filter(([stream]) => stream.status === 'open').length
     for (let nth = 1; nth <= 12; nth++) {
       const stream = await newcomer.host.openStream(relay.peerId, RELAY_GUEST_PROTOCOL, soon())
@@ -154,7 +154,7 @@ it.each(['strangers', 'members without the grant'])(
       Object.assign(carry.mock.lastCall?.[0] ?? {}, { protocol: 'uncounted' })
     }
     expect(open()).toBe(8)
-    for (const [look, ms] of timers.mock.calls) if (ms === GUEST_MS_MAX) look()
+    for (const [look, ms] of [...timers.mock.calls]) if (ms === GUEST_MS_MAX) look()
     expect(open()).toBe(0)
   },
 )
