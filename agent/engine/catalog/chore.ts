@@ -2,7 +2,9 @@
  * Paces work whose amount others decide, such as removing records that expire together. It runs in short slices, and in the open
  * network within a share of the CPU. The owner keeps the timer that continues it.
  */
+
 import { setImmediate as nextTurn } from 'node:timers/promises'
+import { Loop } from '../../base/loop.ts'
 import { cpuMs } from '../../base/slices.ts'
 import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
 
@@ -62,7 +64,9 @@ export class Chore {
 export class Backlog implements Disposable {
   readonly #chore: Chore
   readonly #waiting = new Map<string, () => void>()
-  #timer: NodeJS.Timeout | undefined
+  readonly #loop = new Loop(() => {
+    if (this.#chore.run(() => this.#step())) this.#later()
+  })
 
   constructor(isClosed: boolean) {
     this.#chore = new Chore(isClosed)
@@ -74,16 +78,12 @@ export class Backlog implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearTimeout(this.#timer)
+    this.#loop[Symbol.dispose]()
     this.#waiting.clear()
   }
 
   #later(): void {
-    this.#timer ??= setTimeout(() => {
-      const isLeft = this.#chore.run(() => this.#step())
-      this.#timer = undefined
-      if (isLeft) this.#later()
-    }, this.#chore.waitMs).unref()
+    this.#loop.wake(this.#chore.waitMs)
   }
 
   #step(): boolean {
@@ -119,17 +119,14 @@ export async function readInTurns<T, R>(
 export function gradually<T>(items: Iterator<T>, apply: (item: T) => void): () => void {
   // It runs once, and may be a closed network's, so it does not share with strangers' work.
   const chore = new Chore(true, OPEN_SHARE)
-  let timer: NodeJS.Timeout | undefined
   const step = () => {
     const next = items.next()
     if (!next.done) apply(next.value)
     return !next.done
   }
-  const later = () => {
-    timer = setTimeout(() => chore.run(step) && later(), chore.waitMs).unref()
-  }
+  const loop: Loop = new Loop(() => chore.run(step) && loop.wake(chore.waitMs))
   let count = 0
   while (count < AT_ONCE_MAX && step()) count++
-  if (count === AT_ONCE_MAX) later()
-  return () => clearTimeout(timer)
+  if (count === AT_ONCE_MAX) loop.wake()
+  return () => loop[Symbol.dispose]()
 }

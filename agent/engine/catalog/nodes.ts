@@ -2,6 +2,7 @@
  * The nodes that are online: an in-memory view of the presence records, without those that expired or were withdrawn.
  * In a closed network it also provides the addresses that nodes advertise.
  */
+
 import {
   addressesIn,
   PRESENCE_KIND,
@@ -11,6 +12,7 @@ import {
   relaysIn,
 } from '../../../protocols/records/presence.ts'
 import { safeParseAs } from '../../../protocols/schema.ts'
+import { Listeners } from '../../base/listeners.ts'
 import { peerIdOf } from '../credentials/keys/peer-id.ts'
 import { resemblesId } from '../credentials/names/resembles-id.ts'
 import { dialable } from '../mesh/addresses.ts'
@@ -43,8 +45,8 @@ export class Nodes implements Names, Disposable {
   readonly #now: () => number
   readonly #isOpen: boolean
   readonly #nodes = new Map<string, NodeView>()
-  readonly #renamed = new Set<(publisher: Uint8Array) => void>()
-  readonly #moved = new Set<(peerId: string, addresses: readonly string[]) => void>()
+  readonly #renamed = new Listeners<[publisher: Uint8Array]>()
+  readonly #moved = new Listeners<[peerId: string, addresses: readonly string[]]>()
   readonly #stopLoading: () => void
   readonly #unlisten: () => void
 
@@ -89,15 +91,13 @@ export class Nodes implements Names, Disposable {
   }
 
   onRename(listener: (publisher: Uint8Array) => void): () => void {
-    this.#renamed.add(listener)
-    return () => this.#renamed.delete(listener)
+    return this.#renamed.add(listener)
   }
 
   /** Fires immediately for every online node with addresses, then whenever a node's addresses change. */
   onAddresses(listener: (peerId: string, addresses: readonly string[]) => void): () => void {
-    this.#moved.add(listener)
     for (const { peerId, addresses } of this.list()) if (addresses.length > 0) listener(peerId, addresses)
-    return () => this.#moved.delete(listener)
+    return this.#moved.add(listener)
   }
 
   #apply({ publisher, kind, name, record }: Change): void {
@@ -111,11 +111,9 @@ export class Nodes implements Names, Disposable {
       const { name: said, ...rest } = body.data
       const called = said !== undefined && isPlainName(said) && { name: said }
       this.#nodes.set(peerId, { ...rest, ...called, addresses, relays, peerId, expires: record.expires })
-      if (addresses.length > 0 && addresses.join() !== before?.addresses.join())
-        for (const listener of this.#moved) listener(peerId, addresses)
+      if (addresses.length > 0 && addresses.join() !== before?.addresses.join()) this.#moved.emit(peerId, addresses)
     } else this.#nodes.delete(peerId)
-    if (this.#nodes.get(peerId)?.name === before?.name) return
-    for (const listener of this.#renamed) listener(publisher)
+    if (this.#nodes.get(peerId)?.name !== before?.name) this.#renamed.emit(publisher)
   }
 }
 

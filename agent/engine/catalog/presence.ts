@@ -4,6 +4,7 @@
  * The lease grows with the network to keep total renewals below five per second: one minute at 100 nodes, ten minutes at 1,000.
  * Strangers can invent nodes, so it stops at an hour: a longer one would have to be stored on disk.
  */
+
 import {
   ADDRESSES_MAX,
   PRESENCE_KIND,
@@ -15,6 +16,7 @@ import {
 import { safeParseAs } from '../../../protocols/schema.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { Loop } from '../../base/loop.ts'
 import { LIVE_LEASE_MS_MAX } from './record-tables.ts'
 import type { Records } from './records.ts'
 
@@ -42,7 +44,7 @@ export class Presence implements Disposable {
   #saidMs = Number.NEGATIVE_INFINITY
   /** The relays last announced. */
   #relays: readonly Uint8Array[] = []
-  #timer: NodeJS.Timeout | undefined
+  readonly #loop = new Loop(() => this.#renew())
 
   private constructor(options: PresenceOptions) {
     this.#options = options
@@ -60,7 +62,7 @@ export class Presence implements Disposable {
 
   /** Withdraws the announcement. Peers that miss this find out when the lease ends. */
   [Symbol.dispose](): void {
-    clearTimeout(this.#timer)
+    this.#loop[Symbol.dispose]()
     try {
       this.#options.records.remove(PRESENCE_KIND, PRESENCE_NAME)
     } catch (error) {
@@ -80,10 +82,10 @@ export class Presence implements Disposable {
 
   /** Announces the current addresses immediately. */
   addressesChanged(): void {
-    clearTimeout(this.#timer)
+    this.#loop.cancel()
     const waitMs = this.#saidMs + ANNOUNCE_MS_MIN - performance.now()
     if (waitMs <= 0) this.#renew()
-    else this.#timer = setTimeout(() => this.#renew(), waitMs).unref()
+    else this.#loop.wake(waitMs)
   }
 
   #renew(): void {
@@ -95,7 +97,7 @@ export class Presence implements Disposable {
     } catch (error) {
       log.warn({ reason: reasonOf(error) }, 'presence.renew_failed')
     }
-    this.#timer = setTimeout(() => this.#renew(), leaseMs / RENEWALS_PER_LEASE).unref()
+    this.#loop.wake(leaseMs / RENEWALS_PER_LEASE)
   }
 
   #body(): PresenceBody {

@@ -3,9 +3,11 @@
  * records created from this state directory are renewed: one that came back from the network under our key may describe
  * content that is no longer here.
  */
+
 import { ISSUED_AHEAD_MS_MAX } from '../../../protocols/records/record.ts'
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { Loop } from '../../base/loop.ts'
 import type { Records } from './records.ts'
 
 /** Often enough for leases of weeks; each check costs two queries. */
@@ -25,7 +27,7 @@ export class Renewer implements Disposable {
   readonly #options: RenewerOptions
   /** Records renewed since the last log entry, by kind. */
   readonly #renewed = new Map<string, number>()
-  #timer: NodeJS.Timeout | undefined
+  readonly #loop = new Loop(() => this.#renew())
 
   private constructor(options: RenewerOptions) {
     this.#options = options
@@ -38,7 +40,7 @@ export class Renewer implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearTimeout(this.#timer)
+    this.#loop[Symbol.dispose]()
   }
 
   #renew(): void {
@@ -51,7 +53,7 @@ export class Renewer implements Disposable {
         log.warn({ kind, reason: reasonOf(error) }, 'records.renew_failed')
       }
     }
-    this.#timer = setTimeout(() => this.#renew(), waitMs).unref()
+    this.#loop.wake(waitMs)
   }
 
   /** Returns whether more may be due. */

@@ -12,7 +12,7 @@
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
-import { Frames, paceFrames } from '../../../protocols/frame.ts'
+import { paceFrames } from '../../../protocols/frame.ts'
 import {
   answerRecords,
   type OfferResult,
@@ -24,8 +24,10 @@ import { parseRecord } from '../../../protocols/records/record.ts'
 import { onAbort, stepTimeouts, withTimeout } from '../../base/abort.ts'
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { every } from '../../base/loop.ts'
 import { peerIdOf, publisherOf } from '../credentials/keys/peer-id.ts'
 import { closedSignal } from '../mesh/limits/closed-streams.ts'
+import { exchange } from '../mesh/requests.ts'
 import type { Streams } from '../mesh/streams.ts'
 import { PeerLimits } from './peer-limits.ts'
 import type { Records } from './records.ts'
@@ -349,41 +351,37 @@ export class Replicator implements AsyncDisposable {
     const displaced = new AbortController()
     const signal = withTimeout(SESSION_MS_MAX, this.#stopping.signal, displaced.signal)
     let runningMs = 0
-    const patience = setInterval(() => {
+    using _patience = every(OUTRANKED_TURN_MS, () => {
       runningMs += OUTRANKED_TURN_MS
       const next = this.#driving.size >= DRIVEN_MAX && !this.#records.isClosed ? this.#next() : undefined
       if (next === undefined) return
       if (runningMs >= TURN_MS || (peerId !== this.#unranked && this.#isMember(next) && !this.#isMember(peerId)))
         displaced.abort(new WireError('timeout', 'other peers are waiting'))
-    }, OUTRANKED_TURN_MS)
-    let frames: Frames | undefined
+    })
     try {
       const stream = await this.#peers.openStream(peerId, RECORDS_PROTOCOL, signal)
       if (!this.#records.isClosed) paceFrames(stream, () => this.#peers.chargedTurn?.(peerId, signal))
-      frames = new Frames(stream)
-      const result = await syncWith(new RecordsAsker(frames), this.#records, {
-        peer: publisherOf(peerId),
-        refused: this.#refused,
-        isOffering: !this.#limits.isDeaf(peerId),
-        onReceived: (records, turn) => this.#spread(records, turn),
-        onCutShort: () => this.#planRound(),
-        turn: () => this.#turn(peerId, signal),
-        signal,
+      const { received, accepted, refused, clockOffsetMs } = await exchange(stream, signal, async (frames) => {
+        const result = await syncWith(new RecordsAsker(frames), this.#records, {
+          peer: publisherOf(peerId),
+          refused: this.#refused,
+          isOffering: !this.#limits.isDeaf(peerId),
+          onReceived: (records, turn) => this.#spread(records, turn),
+          onCutShort: () => this.#planRound(),
+          turn: () => this.#turn(peerId, signal),
+          signal,
+        })
+        if (isDeaf(result)) this.#limits.noteDeaf(peerId)
+        return result
       })
-      if (isDeaf(result)) this.#limits.noteDeaf(peerId)
-      await frames.close(signal)
       this.#hasSynced = true
       this.#limits.noteSync(peerId, true)
-      const { received, accepted, refused, clockOffsetMs } = result
       if (clockOffsetMs !== undefined) this.#noteClock(peerId, clockOffsetMs)
       if (received + accepted + refused > 0)
         this.#log.debug({ peerId, received, accepted, refused }, 'records.compared')
     } catch (error) {
-      frames?.abort(error as Error)
       this.#limits.noteSync(peerId, false)
       if (!displaced.signal.aborted) this.#failed(peerId, error)
-    } finally {
-      clearInterval(patience)
     }
   }
 
@@ -392,18 +390,17 @@ export class Replicator implements AsyncDisposable {
       stream.abort(new Error('not now'))
       return
     }
-    const frames = new Frames(stream)
     const closed = closedSignal(stream)
     const turn = () => this.#turn(peerId, closed)
     using signal = stepTimeouts(WAIT_MS_MAX, this.#stopping.signal)
     try {
       const answerBytesMax = this.#peers.isOutputLimited?.(peerId) ? LIMITED_ANSWER_BYTES : undefined
       const limits = { requestsMax: REQUESTS_MAX, answerBytesMax, turn, signal }
-      await answerRecords(frames, this.#holdingsFor(peerId, turn), limits)
-      this.#hasSynced = true
-      await frames.close(signal())
+      await exchange(stream, signal, async (frames) => {
+        await answerRecords(frames, this.#holdingsFor(peerId, turn), limits)
+        this.#hasSynced = true
+      })
     } catch (error) {
-      frames.abort(error as Error)
       this.#failed(peerId, error)
     }
   }

@@ -24,6 +24,7 @@ import { decodeRevocation, Revocations } from '../../../protocols/membership/rev
 import { type StatementSigner, sameBytes } from '../../../protocols/membership/statement.ts'
 import { isGoodName } from '../../../protocols/membership/words.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
+import { Listeners } from '../../base/listeners.ts'
 import type { Log } from '../../base/log.ts'
 import { RESERVED_NETWORK_NAMES } from '../../base/reserved-names.ts'
 import type { Database } from '../state/database.ts'
@@ -86,7 +87,7 @@ export class Networks {
   readonly #exported = new Set<string>()
   /** See `awaited`. By network id. */
   readonly #awaited = new Map<string, string>()
-  readonly #listeners = new Set<(change: NetworkChange) => void>()
+  readonly #listeners = new Listeners<[change: NetworkChange]>()
   /** Those that it is configured to join, and whether it has left them since. */
   readonly #expected = new Map<string, boolean>()
   /** The names that the user has chosen for networks that are being joined. */
@@ -343,7 +344,7 @@ export class Networks {
     if (this.#expected.has(membership.id)) this.#expected.set(membership.id, true)
     this.#awaited.delete(membership.id)
     this.#roots.remove(membership.id)
-    this.#notify({ id: membership.id, what: 'left' })
+    this.#listeners.emit({ id: membership.id, what: 'left' })
   }
 
   /** A live view of the credentials that this node presents in a hello. */
@@ -361,9 +362,7 @@ export class Networks {
 
   /** Subscribes to changes. Returns a function that unsubscribes. */
   onChange(listener: (change: NetworkChange) => void): () => void {
-    const own = (change: NetworkChange) => listener(change)
-    this.#listeners.add(own)
-    return () => void this.#listeners.delete(own)
+    return this.#listeners.add((change) => listener(change))
   }
 
   /**
@@ -569,7 +568,7 @@ export class Networks {
     this.#joined.set(row.id, row.name)
     if (row.wasFirst) this.#firsts.add(row.id)
     else this.#firsts.delete(row.id)
-    this.#notify({ id: row.id, what: 'joined' })
+    this.#listeners.emit({ id: row.id, what: 'joined' })
     return membership
   }
 
@@ -592,7 +591,7 @@ export class Networks {
     const saveWayBack = () => this.#roots.saveWayBack(id, { name, secret, chain: membership.chain.bytes })
     saveWayBack()
     membership.onChange(saveWayBack)
-    membership.onChange((what) => this.#notify({ id, what }))
+    membership.onChange((what) => this.#listeners.emit({ id, what }))
     this.#all.set(id, membership)
     return membership
   }
@@ -633,10 +632,6 @@ export class Networks {
       const numbered = `${name.slice(0, 63 - `-${number}`.length)}-${number}`
       if (isFree(numbered)) return numbered
     }
-  }
-
-  #notify(change: NetworkChange): void {
-    for (const listener of this.#listeners) listener(change)
   }
 }
 

@@ -42,6 +42,7 @@ import {
 } from '../../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, type StatementSigner, sameBytes } from '../../../protocols/membership/statement.ts'
 import { reasonOf } from '../../base/error.ts'
+import { Listeners } from '../../base/listeners.ts'
 import type { Log } from '../../base/log.ts'
 import { peerIdOf } from './keys/peer-id.ts'
 import type { NetworkRows, StatementKind, StatementRow } from './network-rows.ts'
@@ -123,7 +124,7 @@ export class Membership {
   /** One per signing delegation, plus the root's. */
   readonly #policies = new Map<string, Policy>()
   readonly #delegations = new Map<string, Delegation>()
-  readonly #listeners = new Set<(what: MembershipChange) => void>()
+  readonly #listeners = new Listeners<[what: MembershipChange]>()
   /** Recent decisions, by member and the policy's verb. */
   #decided: { atMs: number; of: WeakMap<Judged, Map<string, boolean>> } | undefined
   /** When delegations end under which labels were stated. */
@@ -499,9 +500,14 @@ export class Membership {
 
   /** Subscribes to changes. Returns a function that unsubscribes. */
   onChange(listener: (what: MembershipChange) => void): () => void {
-    const own = (what: MembershipChange) => listener(what)
-    this.#listeners.add(own)
-    return () => void this.#listeners.delete(own)
+    return this.#listeners.add((what) => {
+      try {
+        listener(what)
+      } catch (error) {
+        // A listener that cannot write must not keep the next from closing connections.
+        this.#noteFailure(error, 'membership.update_failed')
+      }
+    })
   }
 
   /** Whether a restart would forget revocations or policies that the disk has not taken. */
@@ -687,14 +693,7 @@ export class Membership {
   #notify(what: MembershipChange): void {
     this.#decided = undefined
     if (this.#deferred !== undefined) return void this.#deferred.add(what)
-    for (const listener of this.#listeners) {
-      try {
-        listener(what)
-      } catch (error) {
-        // One that cannot write must not keep the next from closing connections.
-        this.#noteFailure(error, 'membership.update_failed')
-      }
-    }
+    this.#listeners.emit(what)
   }
 }
 

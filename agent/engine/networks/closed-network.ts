@@ -11,10 +11,10 @@ import { TOKEN_ADDRESS_BYTES_MAX } from '../../../protocols/membership/token.ts'
 import { withTimeout } from '../../base/abort.ts'
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { every } from '../../base/loop.ts'
 import { Members } from '../catalog/members.ts'
 import { Nodes } from '../catalog/nodes.ts'
-import type { PresenceOptions } from '../catalog/presence.ts'
-import { Presence } from '../catalog/presence.ts'
+import { Presence, type PresenceOptions } from '../catalog/presence.ts'
 import { Records } from '../catalog/records.ts'
 import { Replicator } from '../catalog/replicator.ts'
 import type { SharedRoom } from '../catalog/shared-room.ts'
@@ -46,8 +46,7 @@ import { KnownMembers } from './known-members.ts'
 import { SET_CLOCK } from './lapse.ts'
 import { LeftArtifacts } from './left-artifacts.ts'
 import { NameContests } from './name-contests.ts'
-import type { NetworkHooks, NetworkInit, PublishRefusal } from './network.ts'
-import { Network } from './network.ts'
+import { Network, type NetworkHooks, type NetworkInit, type PublishRefusal } from './network.ts'
 
 /** Time to deliver a certificate to a member that has just connected. */
 const HAND_OVER_MS_MAX = 10_000
@@ -171,7 +170,7 @@ export class ClosedNetwork extends Network {
     stack.use(
       issuer.naming.reserve(id, (name, asker, isSelfChosen) => isSelfChosen && usedNames.has({ name, key: asker })),
     )
-    stack.adopt(setInterval(() => membership.checkExpiry(), EXPIRY_CHECK_MS).unref(), clearInterval)
+    stack.use(every(EXPIRY_CHECK_MS, () => membership.checkExpiry()))
     const renewal = await startRenewal(membership, { scope, members, statements }, deps, stack, log)
     const init = { membership, members, known, leftArtifacts, renewal, scope, statements, db, records, nodes, log }
     const closed = new ClosedNetwork(init, deps)

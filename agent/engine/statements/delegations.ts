@@ -13,6 +13,7 @@ import { DELEGATION_KIND, type DelegationBody, delegationIn } from '../../../pro
 import { LEASE_MS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { every } from '../../base/loop.ts'
 import { gradually } from '../catalog/chore.ts'
 import type { Records } from '../catalog/records.ts'
 import { peerIdOf } from '../credentials/keys/peer-id.ts'
@@ -30,7 +31,7 @@ export type DelegationsOptions = {
 export class Delegations implements Disposable {
   readonly #options: DelegationsOptions
   readonly #stop: (() => void)[]
-  readonly #timer: NodeJS.Timeout
+  readonly #checking = every(CHECK_MS, () => this.#publish())
   #due: NodeJS.Immediate | undefined
   #isTaking = false
 
@@ -49,7 +50,6 @@ export class Delegations implements Disposable {
         if (what === 'rights' && !this.#isTaking) this.#publish()
       }),
     ]
-    this.#timer = setInterval(() => this.#publish(), CHECK_MS).unref()
   }
 
   static start(options: DelegationsOptions): Delegations {
@@ -66,7 +66,7 @@ export class Delegations implements Disposable {
 
   /** Published records remain. */
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
+    this.#checking[Symbol.dispose]()
     clearImmediate(this.#due)
     for (const stop of this.#stop) stop()
   }

@@ -5,8 +5,10 @@
  * Known gap: a machine whose clock is over a day slow misses delegates' policies, denials included, until the clock is
  * set.
  */
+
 import type { Signed } from '../../../protocols/membership/certificate.ts'
 import type { Policy } from '../../../protocols/membership/policy.ts'
+import { every, type Loop } from '../../base/loop.ts'
 
 /** The clock is polled, since it may be set at any time. */
 const CHECK_MS = 1_000
@@ -16,7 +18,7 @@ export class EarlyPolicies implements Disposable {
   readonly #offered = new Map<string, Signed>()
   readonly #isEarly: (policy: Signed) => boolean
   readonly #onDue: (peerId: string) => void
-  #timer: NodeJS.Timeout | undefined
+  #checking: Loop | undefined
 
   constructor(isEarly: (policy: Signed) => boolean, onDue: (peerId: string) => void) {
     this.#isEarly = isEarly
@@ -27,7 +29,7 @@ export class EarlyPolicies implements Disposable {
     // Copies, so that the grants are not kept.
     const statement = { id: Uint8Array.from(id), issuer: Uint8Array.from(issuer), issued }
     this.#offered.set(peerId, { statement, delegation: delegation && { issued: delegation.issued } })
-    this.#timer ??= setInterval(() => this.#check(), CHECK_MS).unref()
+    this.#checking ??= every(CHECK_MS, () => this.#check())
   }
 
   forget(peerId: string): void {
@@ -39,8 +41,8 @@ export class EarlyPolicies implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
-    this.#timer = undefined
+    this.#checking?.[Symbol.dispose]()
+    this.#checking = undefined
   }
 
   #check(): void {

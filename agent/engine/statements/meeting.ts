@@ -7,6 +7,7 @@
  *
  * Known gap: strangers see which peer ids share a key, and can count a node's closed networks.
  */
+
 import { CID } from 'multiformats/cid'
 import * as raw from 'multiformats/codecs/raw'
 import { create as createDigest } from 'multiformats/hashes/digest'
@@ -15,6 +16,7 @@ import { meetingKeys, type NetworkSecret } from '../../../protocols/membership/n
 import { withTimeout } from '../../base/abort.ts'
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { Loop } from '../../base/loop.ts'
 import type { Providers } from '../mesh/peering/providers.ts'
 
 /** The first lookup comes once the DHT is likely to have peers. Lookups then back off while no member is found. */
@@ -54,7 +56,7 @@ export class Meeting implements AsyncDisposable {
   #looking: Promise<void> | undefined
   #waitMs = LOOKUP_FIRST_MS
   #lookDueMs: number
-  #timer: NodeJS.Timeout | undefined
+  readonly #loop = new Loop(() => this.#tick())
 
   private constructor(options: MeetingOptions) {
     this.#options = options
@@ -71,7 +73,7 @@ export class Meeting implements AsyncDisposable {
 
   /** Stops announcing. Existing DHT records expire on their own, as do the keys. */
   async [Symbol.asyncDispose](): Promise<void> {
-    clearTimeout(this.#timer)
+    this.#loop[Symbol.dispose]()
     this.#stopping.abort()
     this.#announce([])
     await this.#looking
@@ -88,7 +90,7 @@ export class Meeting implements AsyncDisposable {
     const isDue = now >= this.#lookDueMs || this.#lookDueMs > now + 2 * LOOKUP_CONNECTED_MS
     if (isDue && this.#looking === undefined && keys.length > 0) this.#look(keys)
     const waitMs = Math.min(Math.max(this.#lookDueMs - now, LOOKUP_FIRST_MS), KEYS_MS)
-    this.#timer = setTimeout(() => this.#tick(), waitMs).unref()
+    this.#loop.wake(waitMs)
   }
 
   #announce(keys: readonly string[]): void {

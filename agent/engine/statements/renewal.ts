@@ -9,7 +9,7 @@
 import type { Stream } from '@libp2p/interface'
 import { peerIdFromString } from '@libp2p/peer-id'
 import { WireError } from '../../../protocols/error.ts'
-import { Frames } from '../../../protocols/frame.ts'
+import type { Frames } from '../../../protocols/frame.ts'
 import { setLatest } from '../../../protocols/latest.ts'
 import { type Chain, isOutOfTime, type Refusal } from '../../../protocols/membership/certificate.ts'
 import {
@@ -24,8 +24,10 @@ import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { withTimeout } from '../../base/abort.ts'
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { backoffMs } from '../../base/loop.ts'
 import { type CertifiedNode, harmOf } from '../credentials/issuing/certificate-harm.ts'
 import type { NetworkScope } from '../mesh/network-streams.ts'
+import { askPeer, exchange } from '../mesh/requests.ts'
 
 /** Fraction of the lifetime at which to renew. Issuers can then be offline for the remaining half. */
 const RENEWED_AT = 0.5
@@ -228,10 +230,9 @@ export class Renewal implements AsyncDisposable {
     if (this.#stopping.signal.aborted) return
     const { notAfter } = this.#options.membership.chain.statement
     const leftMs = notAfter - this.#now()
-    const backoffMs = Math.min(RETRY_MS * 2 ** Math.min(this.#failures, 16), RETRY_MS_MAX)
+    const pauseMs = backoffMs({ firstMs: RETRY_MS, longestMs: RETRY_MS_MAX }, ++this.#failures)
     // An expired certificate cannot be renewed; the node needs a new token.
-    const waitMs = leftMs > 0 ? Math.max(RETRY_MS_MIN, Math.min(backoffMs, leftMs * RETRY_SHARE)) : RETRY_MS_MAX
-    this.#failures++
+    const waitMs = leftMs > 0 ? Math.max(RETRY_MS_MIN, Math.min(pauseMs, leftMs * RETRY_SHARE)) : RETRY_MS_MAX
     this.#dueMs = this.#now() + waitMs * (0.75 + this.#random() / 2)
     this.#log.warn(
       { reasons, left: Math.round(leftMs / 1_000), retry: Math.round(waitMs / 1_000) },
@@ -285,11 +286,10 @@ export class Renewal implements AsyncDisposable {
   }
 
   async #answer(stream: Stream, peerId: string): Promise<void> {
-    const frames = new Frames(stream)
     const signal = withTimeout(ASK_MS_MAX, this.#stopping.signal)
     const renew = () => this.#given(peerId)
-    await answerRenewal(frames, { renew, take: (chain) => this.#taken(peerId, chain) }, signal)
-    await frames.close(signal)
+    const take = (chain: Chain) => this.#taken(peerId, chain)
+    await exchange(stream, signal, (frames) => answerRenewal(frames, { renew, take }, signal))
   }
 
   /** Issues a certificate for the requester's own key only. */
@@ -337,15 +337,8 @@ export class Renewal implements AsyncDisposable {
     speak: (frames: Frames, signal: AbortSignal) => Promise<T>,
   ): Promise<T> {
     const limited = withTimeout(ASK_MS_MAX, signal)
-    const frames = new Frames(await this.#options.scope.openStream(peerId, RENEWAL_PROTOCOL, limited))
-    try {
-      const answer = await speak(frames, limited)
-      await frames.close(limited)
-      return answer
-    } catch (error) {
-      frames.abort(error as Error)
-      throw error
-    }
+    const request = { peerId, protocol: RENEWAL_PROTOCOL, signal: limited }
+    return await askPeer(this.#options.scope, request, (frames) => speak(frames, limited))
   }
 
   /** Tracks work that disposal waits for. The promise must not reject. */

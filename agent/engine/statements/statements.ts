@@ -11,7 +11,6 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
-import { Frames } from '../../../protocols/frame.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import type { Signed } from '../../../protocols/membership/certificate.ts'
 import {
@@ -36,6 +35,7 @@ import { EarlyPolicyError } from '../credentials/membership.ts'
 import type { Direction } from '../mesh/host.ts'
 import { BACKLOG_MS_MAX } from '../mesh/liveness.ts'
 import type { NetworkScope } from '../mesh/network-streams.ts'
+import { askPeer, exchange } from '../mesh/requests.ts'
 import { type Compared, compareWith, RefusedStatements } from './comparison.ts'
 import { EarlyPolicies } from './early-policies.ts'
 import { OutOfSyncMembers } from './out-of-sync.ts'
@@ -346,16 +346,14 @@ export class Statements implements AsyncDisposable {
     const succeeded = this.#stalls.comparing(peerId)
     const session = withTimeout(SESSION_MS_MAX, this.#stopping.signal)
     using signal = stepTimeouts(WAIT_MS_MAX, session)
-    let frames: Frames | undefined
     try {
-      frames = new Frames(await this.#scope.openStream(peerId, STATEMENTS_PROTOCOL, signal()))
-      const result = await compareWith(new StatementsAsker(frames), this.#comparedBy(peerId), peer.refused, signal)
-      await frames.close(signal())
+      const result = await askPeer(this.#scope, { peerId, protocol: STATEMENTS_PROTOCOL, signal }, (frames) =>
+        compareWith(new StatementsAsker(frames), this.#comparedBy(peerId), peer.refused, signal),
+      )
       if (result.received + result.given > 0) this.#log.debug({ peerId, ...result }, 'statements.compared')
       succeeded()
       this.#compared(peerId, peer)
     } catch (error) {
-      frames?.abort(error as Error)
       this.#failed(peerId, peer, error)
     }
   }
@@ -403,14 +401,12 @@ export class Statements implements AsyncDisposable {
     const slow = setTimeout(() => this.#failed(peerId, peer, new Error('no reply to an offer')), WAIT_MS_MAX).unref()
     using timeouts = stepTimeouts(BACKLOG_MS_MAX, this.#stopping.signal)
     const signal = timeouts()
-    let frames: Frames | undefined
     try {
-      frames = new Frames(await this.#scope.openStream(peerId, STATEMENTS_PROTOCOL, signal))
-      await new StatementsAsker(frames).offer(offer, signal)
-      await frames.close(signal)
+      await askPeer(this.#scope, { peerId, protocol: STATEMENTS_PROTOCOL, signal }, (frames) =>
+        new StatementsAsker(frames).offer(offer, signal),
+      )
       return true
     } catch (error) {
-      frames?.abort(error as Error)
       this.#failed(peerId, peer, error)
       return false
     } finally {
@@ -426,20 +422,19 @@ export class Statements implements AsyncDisposable {
     }
     this.#answering.set(stream, peerId)
     const before = this.#peers.get(peerId)
-    const frames = new Frames(stream)
     const ours = this.#comparedBy(peerId)
     const take = async (offer: Offer) => (await ours.takeAll(offer)).taken
     using signal = stepTimeouts(WAIT_MS_MAX, this.#stopping.signal)
     try {
-      const { isCompared } = await answerStatements(frames, { ...ours, take }, { requestsMax: REQUESTS_MAX, signal })
-      await frames.close(signal())
+      const { isCompared } = await exchange(stream, signal, (frames) =>
+        answerStatements(frames, { ...ours, take }, { requestsMax: REQUESTS_MAX, signal }),
+      )
       const peer = this.#peers.get(peerId)
       if (!isCompared || peer === undefined) return
       // What came between the summary and `#met` has been neither compared nor offered.
       if (peer === before) this.#compared(peerId, peer)
       else this.#enqueue(peerId)
     } catch (error) {
-      frames.abort(error as Error)
       this.#failed(peerId, this.#peers.get(peerId), error)
     } finally {
       this.#answering.delete(stream)

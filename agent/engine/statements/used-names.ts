@@ -13,6 +13,7 @@ import { LEASE_MS_MAX } from '../../../protocols/records/record.ts'
 import { USED_NAMES, USED_NAMES_MAX, type UsedNamesBody, usedNamesIn } from '../../../protocols/records/used-names.ts'
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { every } from '../../base/loop.ts'
 import type { Members } from '../catalog/members.ts'
 import type { Records } from '../catalog/records.ts'
 import type { Issuer } from '../credentials/issuing/issuing.ts'
@@ -39,8 +40,7 @@ export type UsedNamesOptions = {
 export class UsedNames implements Disposable {
   readonly #options: UsedNamesOptions
   readonly #stop: (() => void)[]
-  readonly #timer = setInterval(() => this.#soon(), CHECK_MS).unref()
-  #due: NodeJS.Timeout | undefined
+  readonly #updating = every(CHECK_MS, () => this.#update())
   /** From performance.now(). */
   #restUntilMs = 0
   #isAwaiting = false
@@ -73,8 +73,7 @@ export class UsedNames implements Disposable {
 
   /** The published record remains. */
   [Symbol.dispose](): void {
-    clearInterval(this.#timer)
-    clearTimeout(this.#due)
+    this.#updating[Symbol.dispose]()
     for (const stop of this.#stop) stop()
   }
 
@@ -95,7 +94,7 @@ export class UsedNames implements Disposable {
   }
 
   #soon(): void {
-    this.#due ??= setTimeout(() => this.#update(), Math.max(SETTLE_MS, this.#restUntilMs - performance.now())).unref()
+    this.#updating.wake(Math.max(SETTLE_MS, this.#restUntilMs - performance.now()))
   }
 
   #update(): void {
@@ -110,7 +109,8 @@ export class UsedNames implements Disposable {
       this.#options.log.warn({ reason: reasonOf(error) }, 'used_names.update_failed')
     }
     this.#restUntilMs = performance.now() + restMs
-    this.#due = undefined
+    // A change that this update caused must not cut the rest short.
+    this.#updating.cancel()
     if (this.#isAwaiting) this.#soon()
   }
 

@@ -9,6 +9,7 @@ import {
   type Slot,
   slotName,
 } from '../../../protocols/run/instance.ts'
+import { Listeners } from '../../base/listeners.ts'
 import { peerIdOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 
@@ -19,7 +20,7 @@ export class Directory implements Disposable {
   readonly #network: ClosedNetwork
   /** By the app's name, then by peer id and record name. */
   readonly #apps = new Map<string, Map<string, Placed>>()
-  readonly #listeners = new Set<(placed: Placed | undefined) => void>()
+  readonly #listeners = new Listeners<[placed: Placed | undefined]>()
   readonly #unlisten: () => void
 
   constructor(network: ClosedNetwork) {
@@ -94,8 +95,7 @@ export class Directory implements Disposable {
 
   /** Calls the listener with each instance whose record has changed, or undefined for one that is gone. Returns a function that unsubscribes. */
   onChange(listener: (placed: Placed | undefined) => void): () => void {
-    this.#listeners.add(listener)
-    return () => void this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   /** Resolves once the condition holds, or after `msMax`. */
@@ -125,7 +125,7 @@ export class Directory implements Disposable {
     else app.set(`${peerId} ${recordName}`, placed)
     if (app.size === 0) this.#apps.delete(name)
     else this.#apps.set(name, app)
-    for (const listener of this.#listeners) listener(placed)
+    this.#listeners.emit(placed)
   }
 }
 

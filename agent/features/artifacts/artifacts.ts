@@ -18,13 +18,13 @@ import { fromHex, hexOf } from '../../../protocols/hex.ts'
 import type { SignedRecord } from '../../../protocols/records/record.ts'
 import { safeParseAs } from '../../../protocols/schema.ts'
 import { AgentError } from '../../base/error.ts'
+import { Loop } from '../../base/loop.ts'
 import { Chore, STEP_BYTES } from '../../engine/catalog/chore.ts'
 import type { Names } from '../../engine/catalog/nodes.ts'
 import type { Change, Records } from '../../engine/catalog/records.ts'
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
 import { peerIdOf, publisherOf } from '../../engine/credentials/keys/peer-id.ts'
-import type { Database } from '../../engine/state/database.ts'
-import { transaction } from '../../engine/state/database.ts'
+import { type Database, transaction } from '../../engine/state/database.ts'
 import { showShortDuration } from '../../tools/cli/measures.ts'
 import {
   ArtifactIndex,
@@ -130,7 +130,7 @@ export class Artifacts implements Disposable {
   readonly #renamed = new Map<string, { publisher: Uint8Array; after: string }>()
   readonly #renaming: Chore
   readonly #stop: () => void
-  #renameTimer: NodeJS.Timeout | undefined
+  readonly #renamer = new Loop(() => this.#updateNames())
 
   constructor({ db, records, nodes, members, mayPublish }: ArtifactsOptions) {
     this.network = hexOf(records.network)
@@ -159,7 +159,7 @@ export class Artifacts implements Disposable {
 
   [Symbol.dispose](): void {
     this.#stop()
-    clearTimeout(this.#renameTimer)
+    this.#renamer[Symbol.dispose]()
   }
 
   /**
@@ -501,10 +501,10 @@ export class Artifacts implements Disposable {
 
   /** Updates one slice now, and the rest in the background. */
   #updateNames(): void {
-    clearTimeout(this.#renameTimer)
+    this.#renamer.cancel()
     try {
       if (this.#renamed.size > 0 && this.#renaming.run(() => this.#renameSome()))
-        this.#renameTimer = setTimeout(() => this.#updateNames(), this.#renaming.waitMs).unref()
+        this.#renamer.wake(this.#renaming.waitMs)
     } catch {
       // A full disk must not break search: use the old names until the update succeeds.
     }

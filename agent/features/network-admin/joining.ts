@@ -7,6 +7,7 @@
  * An issuer behind a NAT cannot be dialled until its network has a relay. So a node that cannot reach it waits for it to dial instead
  * (`agent invite dial`), and then presents the token on that connection.
  */
+
 import { setTimeout as delay } from 'node:timers/promises'
 import { aborted } from 'node:util'
 import { WireError } from '../../../protocols/error.ts'
@@ -17,6 +18,7 @@ import type { Token } from '../../../protocols/membership/token.ts'
 import { untilAborted, withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
+import { backoffMs } from '../../base/loop.ts'
 import type { Networks } from '../../engine/credentials/joined-networks.ts'
 import { peerIdOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { Membership } from '../../engine/credentials/membership.ts'
@@ -36,11 +38,9 @@ const JOIN_MS_MAX = 20_000
 /** As many hellos as can time out within that deadline. */
 const ATTEMPTS_MAX = 5
 /** Backoff for tokens from the file. */
-const RETRY_FIRST_MS = 1_000
-const RETRY_MAX_MS = 60_000
+const RETRY = { firstMs: 1_000, longestMs: 60_000 }
 /** Backoff after a refusal, which is rarely temporary. */
-const REFUSED_FIRST_MS = 60_000
-const REFUSED_MAX_MS = 3_600_000
+const REFUSED = { firstMs: 60_000, longestMs: 3_600_000 }
 /** Names of the errors that streams fail with when their connection closes. */
 const LOST = new Set([
   'ConnectionClosedError',
@@ -241,7 +241,7 @@ export class Joining implements AsyncDisposable {
   async #keepTrying(place: string, token: Token): Promise<void> {
     const { name, log, rest = restFor } = this.#deps
     const { signal } = this.#stopping
-    let [waitMs, refusedMs] = [RETRY_FIRST_MS, REFUSED_FIRST_MS]
+    let [failures, refusals] = [0, 0]
     using _door = this.#admitInviter(token)
     while (!signal.aborted) {
       try {
@@ -255,9 +255,8 @@ export class Joining implements AsyncDisposable {
         this.#troubles.set(place, { token, reason, ...(isUnreached(error) && { next: `${error.next}` }) })
         log.warn({ place, reason }, 'join.failed')
         const isRefused = error instanceof AgentError && error.code === 'not-allowed'
-        const restMs = (isRefused ? refusedMs : waitMs) * (0.5 + Math.random())
-        if (isRefused) refusedMs = Math.min(refusedMs * 2, REFUSED_MAX_MS)
-        else waitMs = Math.min(waitMs * 2, RETRY_MAX_MS)
+        const pauseMs = isRefused ? backoffMs(REFUSED, ++refusals) : backoffMs(RETRY, ++failures)
+        const restMs = pauseMs * (0.5 + Math.random())
         using arrival = this.#arrivalOf(token)
         await Promise.race([rest(restMs, signal).catch(() => undefined), ...(isRefused ? [] : [arrival.promise])])
       }

@@ -8,8 +8,7 @@
 
 import { isDeepStrictEqual } from 'node:util'
 import type { StatementSigner } from '../../../protocols/membership/statement.ts'
-import type { SignedRecord } from '../../../protocols/records/record.ts'
-import { LEASE_MS_MAX } from '../../../protocols/records/record.ts'
+import { LEASE_MS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
 import { safeParseAs } from '../../../protocols/schema.ts'
 import type { News } from '../../../protocols/volume/exchange.ts'
 import { compareWriters, History } from '../../../protocols/volume/history.ts'
@@ -26,6 +25,7 @@ import {
   writerOf,
 } from '../../../protocols/volume/volume.ts'
 import { AgentError } from '../../base/error.ts'
+import { Listeners } from '../../base/listeners.ts'
 import { peerIdOf, publisherOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import { isDiskFull } from '../../engine/state/disk.ts'
@@ -77,7 +77,7 @@ export class VolumeCatalog implements Disposable {
   readonly #adopted = new Set<string>()
   /** So that a signature is checked once for each record, and not at each change of the volume. */
   readonly #checked = new WeakMap<Claim, { node: string; isSigned: boolean }>()
-  readonly #listeners = new Set<(key: string) => void>()
+  readonly #listeners = new Listeners<[key: string]>()
   /** Own entries that are not in a record: the disk was full, or they come from the inventory. */
   readonly #unsaved = new Set<string>()
 
@@ -124,8 +124,7 @@ export class VolumeCatalog implements Disposable {
 
   /** Returns a function that unsubscribes. */
   onChange(listener: (key: string) => void): () => void {
-    this.#listeners.add(listener)
-    return () => void this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   keys(): string[] {
@@ -285,7 +284,7 @@ export class VolumeCatalog implements Disposable {
 
   #changed(key: string): void {
     this.#volumes.delete(key)
-    for (const listener of this.#listeners) listener(key)
+    this.#listeners.emit(key)
   }
 
   /** This node comes first, then the writers that it knows, the latest first. The rest keep their order of arrival. */

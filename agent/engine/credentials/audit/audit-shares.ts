@@ -6,6 +6,7 @@
  * Known gap: a source that has used up its share hides what it acted on, and a steady flood rotates its own kind of
  * event away.
  */
+import { every, type Loop } from '../../../base/loop.ts'
 import { type AuditFields, KINDS } from './audit-events.ts'
 
 /** How often counts are written and shares recover. */
@@ -28,7 +29,7 @@ export class Shares implements Disposable {
   readonly #repeats = new Map<string, Repeat>()
   /** The lines that each share has used. */
   readonly #spent = new Map<string, number>()
-  #timer: NodeJS.Timeout | undefined
+  #intervals: Loop | undefined
 
   constructor(write: Write) {
     this.#write = write
@@ -45,14 +46,14 @@ export class Shares implements Disposable {
       const why = action === undefined ? NO_DETAILS : `${action} (${NO_DETAILS})`
       this.#note(JSON.stringify([share, why]), { event, network, ...who, why, flows, sentBytes, receivedBytes })
     }
-    this.#timer ??= setInterval(() => this.#endInterval(), INTERVAL_MS).unref()
+    this.#intervals ??= every(INTERVAL_MS, () => this.#endInterval())
   }
 
   /** Writes the remaining counts. */
   [Symbol.dispose](): void {
     this.#flush()
-    clearInterval(this.#timer)
-    this.#timer = undefined
+    this.#intervals?.[Symbol.dispose]()
+    this.#intervals = undefined
   }
 
   /** Writes the counts of what one peer did now. Not those of changes to it, which others can repeat at will. */

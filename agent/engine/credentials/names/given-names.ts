@@ -12,6 +12,7 @@ import type { Chain } from '../../../../protocols/membership/certificate.ts'
 import { invitedAs, isNamedByRoot } from '../../../../protocols/membership/name-origin.ts'
 import type { Revocations } from '../../../../protocols/membership/revocation.ts'
 import { fitsName } from '../../../../protocols/membership/statement.ts'
+import { Listeners } from '../../../base/listeners.ts'
 import { type Database, durably, migrate } from '../../state/database.ts'
 import { peerIdOf } from '../keys/peer-id.ts'
 
@@ -86,7 +87,7 @@ type Origin = {
 export class GivenNames {
   readonly #db: Database
   readonly #now: () => number
-  readonly #listeners = new Set<() => void>()
+  readonly #listeners = new Listeners()
 
   constructor(db: Database, now: () => number) {
     migrate(db, 'given-names', SCHEMA)
@@ -96,8 +97,7 @@ export class GivenNames {
 
   /** Calls the listener when a name is recorded, possibly inside a transaction. Returns a function that unsubscribes. */
   onChange(listener: () => void): () => void {
-    this.#listeners.add(listener)
-    return () => this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   /** Records the names of certified or known members, writing only changes. */
@@ -131,7 +131,7 @@ export class GivenNames {
         )
         .run({ network })
     })
-    for (const listener of this.#listeners) listener()
+    this.#listeners.emit()
   }
 
   /** Records that this node chose the name for the key, rather than copying it from a certificate. Only `byKey` remembers the name's earlier bearers. */
@@ -144,7 +144,7 @@ export class GivenNames {
         .prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', ?, ?, 0)")
         .run(network, name, hexOf(key), Number(isRename), (chain && invitedAs(chain.statement)) ?? null)
     })
-    for (const listener of this.#listeners) listener()
+    this.#listeners.emit()
   }
 
   /** Records a rename that was signed elsewhere. A later one may exist, so the name's other bearers are not forgotten. */
@@ -155,7 +155,7 @@ export class GivenNames {
         .prepare("INSERT OR REPLACE INTO given_names VALUES (?, ?, ?, 1, 2, '', 1, NULL, 0)")
         .run(network, name, hexOf(key))
     })
-    for (const listener of this.#listeners) listener()
+    this.#listeners.emit()
   }
 
   /** Stops preferring the key under the name that this node gave it. */
@@ -163,7 +163,7 @@ export class GivenNames {
     durably(this.#db, () =>
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key)),
     )
-    for (const listener of this.#listeners) listener()
+    this.#listeners.emit()
   }
 
   /** Call before deleting rows of these keys, or a later name would pass for their first. */

@@ -4,6 +4,7 @@
  *
  * Known gap: hosts repeat a definition, so it outlasts its author's revocation.
  */
+
 import { isDeepStrictEqual } from 'node:util'
 import { fromHex } from '../../../../protocols/hex.ts'
 import { isRepeatable } from '../../../../protocols/ordinal.ts'
@@ -12,6 +13,7 @@ import type { Slot } from '../../../../protocols/run/instance.ts'
 import { type Definition, VPC_KIND, type VpcBody, vpcIn } from '../../../../protocols/vpc/vpc.ts'
 import { vpcAddressOf } from '../../../../protocols/vpn/addresses.ts'
 import { AgentError } from '../../../base/error.ts'
+import { Listeners } from '../../../base/listeners.ts'
 import { isReservedHost, LOOPBACK_HOSTS } from '../../../base/reserved-names.ts'
 import { peerIdOf } from '../../../engine/credentials/keys/peer-id.ts'
 import type { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
@@ -35,7 +37,7 @@ export class VpcCatalog implements Disposable {
   /** Every connection needs them. Both are cleared at each change. */
   readonly #residents = new Map<string, readonly Resident[]>()
   readonly #hosts = new Map<string, ReadonlyMap<string, Host>>()
-  readonly #listeners = new Set<() => void>()
+  readonly #listeners = new Listeners()
 
   constructor(network: ClosedNetwork) {
     const { records, membership, members } = network
@@ -44,7 +46,7 @@ export class VpcCatalog implements Disposable {
     const notify = () => {
       this.#residents.clear()
       this.#hosts.clear()
-      for (const listener of this.#listeners) listener()
+      this.#listeners.emit()
     }
     this.#stack.defer(
       records.onChange((all) => {
@@ -64,8 +66,7 @@ export class VpcCatalog implements Disposable {
 
   /** Calls the listener when the records, the policy or the members change. Returns a function that unsubscribes. */
   onChange(listener: () => void): () => void {
-    this.#listeners.add(listener)
-    return () => void this.#listeners.delete(listener)
+    return this.#listeners.add(listener)
   }
 
   /** Those that were created or are in use, sorted. */

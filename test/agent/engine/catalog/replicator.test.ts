@@ -6,6 +6,15 @@ import { TestNetwork } from '../../../protocols/membership/people.ts'
 import { DAY_MS, FakeMesh, type FakeNode, MINUTE_MS, recordBy, START_MS, stateOf, until } from './catalog.ts'
 import { makeClosedStore, memberRecord, revocationOf } from './closed.ts'
 
+// Some tests let a sync's turn run out by faking intervals. Faking timeouts would also end the sync by its deadlines.
+vi.mock('../../../../agent/base/loop.ts', async (original) => ({
+  ...(await original()),
+  every: (ms: number, round: () => void) => {
+    const timer = setInterval(round, ms)
+    return { [Symbol.dispose]: () => clearInterval(timer) }
+  },
+}))
+
 const alice = ephemeralNodeKey()
 
 const say = ({ records }: FakeNode, name: string) => records.put({ kind: 'note', name, body: name, leaseMs: DAY_MS })

@@ -1,12 +1,13 @@
 /** Keeps a command with --follow going through failures: reports each problem once, and tells how long to wait. */
+
 import { setTimeout as delay } from 'node:timers/promises'
+import { backoffMs } from '../../../../base/loop.ts'
 import { printable } from '../../../../base/printable.ts'
 import type { Session } from '../../../../tools/cli/command-line.ts'
 import { explained } from '../../../../tools/cli/explained.ts'
 import type { Terminal } from '../../../../tools/cli/terminal.ts'
 
-const WAIT_MS_MIN = 500
-const WAIT_MS_MAX = 15_000
+const BACKOFF = { firstMs: 500, longestMs: 15_000 }
 
 export class Retries {
   readonly #terminal: Terminal
@@ -22,7 +23,7 @@ export class Retries {
     const { message } = explained(error)
     if (message !== this.#reported) this.#terminal.note(`Paused, will keep trying: ${printable(message)}`)
     this.#reported = message
-    return Math.min(WAIT_MS_MAX, WAIT_MS_MIN * 2 ** this.#failures++)
+    return backoffMs(BACKOFF, ++this.#failures)
   }
 
   succeeded(): void {
