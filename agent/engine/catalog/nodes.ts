@@ -16,7 +16,7 @@ import { Listeners } from '../../base/listeners.ts'
 import { peerIdOf } from '../credentials/keys/peer-id.ts'
 import { resemblesId } from '../credentials/names/resembles-id.ts'
 import { dialable } from '../mesh/addresses.ts'
-import { gradually } from './chore.ts'
+import { followRecords } from './record-view.ts'
 import type { Change, Records } from './records.ts'
 
 /** What the setting `name` allows. Other scripts have look-alikes for every letter. */
@@ -47,23 +47,16 @@ export class Nodes implements Names, Disposable {
   readonly #nodes = new Map<string, NodeView>()
   readonly #renamed = new Listeners<[publisher: Uint8Array]>()
   readonly #moved = new Listeners<[peerId: string, addresses: readonly string[]]>()
-  readonly #stopLoading: () => void
   readonly #unlisten: () => void
 
   constructor(records: Pick<Records, 'list' | 'guard' | 'onChange' | 'now'>, { isOpen = false } = {}) {
     this.#isOpen = isOpen
     this.#now = records.now
-    this.#stopLoading = gradually(
-      records.list(PRESENCE_KIND, PRESENCE_NAME),
-      records.guard((record) => this.#apply({ ...record, record, cause: 'accepted' })),
-    )
-    this.#unlisten = records.onChange((changes) => {
-      for (const change of changes) this.#apply(change)
-    })
+    const presences = { kind: PRESENCE_KIND, name: PRESENCE_NAME, isGradual: true }
+    this.#unlisten = followRecords(records, presences, (change) => this.#apply(change))
   }
 
   [Symbol.dispose](): void {
-    this.#stopLoading()
     this.#unlisten()
   }
 
@@ -100,8 +93,7 @@ export class Nodes implements Names, Disposable {
     return this.#moved.add(listener)
   }
 
-  #apply({ publisher, kind, name, record }: Change): void {
-    if (kind !== PRESENCE_KIND || name !== PRESENCE_NAME) return
+  #apply({ publisher, record }: Change): void {
     const peerId = peerIdOf(publisher)
     const before = this.#nodes.get(peerId)
     const body = record && !record.deleted ? safeParseAs(presenceBody, record.body) : undefined

@@ -14,7 +14,7 @@ import { LEASE_MS_MAX, type SignedRecord } from '../../../protocols/records/reco
 import { reasonOf } from '../../base/error.ts'
 import type { Log } from '../../base/log.ts'
 import { every } from '../../base/loop.ts'
-import { gradually } from '../catalog/chore.ts'
+import { followRecords } from '../catalog/record-view.ts'
 import type { Records } from '../catalog/records.ts'
 import { peerIdOf } from '../credentials/keys/peer-id.ts'
 import type { Membership } from '../credentials/membership.ts'
@@ -38,28 +38,20 @@ export class Delegations implements Disposable {
   private constructor(options: DelegationsOptions) {
     const { records, membership } = options
     this.#options = options
+    const onCommit = () => {
+      this.#due ??= setImmediate(() => this.#publish())
+    }
+    const delegations = { kind: DELEGATION_KIND, isGradual: true, onCommit }
     this.#stop = [
-      records.onChange((changes) => {
-        for (const { kind, record } of changes) {
-          if (kind !== DELEGATION_KIND) continue
-          if (record) this.#take(record)
-          this.#due ??= setImmediate(() => this.#publish())
-        }
-      }),
       membership.onChange((what) => {
         if (what === 'rights' && !this.#isTaking) this.#publish()
       }),
+      followRecords(records, delegations, ({ record }) => record && this.#take(record)),
     ]
   }
 
   static start(options: DelegationsOptions): Delegations {
     const delegations = new Delegations(options)
-    delegations.#stop.push(
-      gradually(
-        options.records.list(DELEGATION_KIND),
-        options.records.guard((record) => delegations.#take(record)),
-      ),
-    )
     delegations.#publish()
     return delegations
   }

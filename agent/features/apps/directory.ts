@@ -1,6 +1,5 @@
 /** Which instances run where in one network: a view of the `instance` records. Those of members without `run:host` are left out. */
 
-import type { SignedRecord } from '../../../protocols/records/record.ts'
 import {
   INSTANCE_KIND,
   type InstanceBody,
@@ -10,6 +9,8 @@ import {
   slotName,
 } from '../../../protocols/run/instance.ts'
 import { Listeners } from '../../base/listeners.ts'
+import { followRecords } from '../../engine/catalog/record-view.ts'
+import type { Change } from '../../engine/catalog/records.ts'
 import { peerIdOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 
@@ -25,12 +26,7 @@ export class Directory implements Disposable {
 
   constructor(network: ClosedNetwork) {
     this.#network = network
-    const { records } = network
-    records.list(INSTANCE_KIND).forEach(records.guard((record) => this.#apply(record.publisher, record.name, record)))
-    this.#unlisten = records.onChange((changes) => {
-      for (const { kind, publisher, name, record } of changes)
-        if (kind === INSTANCE_KIND) this.#apply(publisher, name, record)
-    })
+    this.#unlisten = followRecords(network.records, { kind: INSTANCE_KIND }, (change) => this.#apply(change))
   }
 
   [Symbol.dispose](): void {
@@ -115,7 +111,7 @@ export class Directory implements Disposable {
       .sort((a, b) => a.slot - b.slot || b.epoch - a.epoch || (a.peerId < b.peerId ? 1 : -1))
   }
 
-  #apply(key: Uint8Array, recordName: string, record: SignedRecord | undefined): void {
+  #apply({ publisher: key, name: recordName, record }: Change): void {
     const peerId = peerIdOf(key)
     const [name = ''] = recordName.split('.')
     const body = record && instanceIn(record)

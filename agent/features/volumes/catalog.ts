@@ -8,7 +8,7 @@
 
 import { isDeepStrictEqual } from 'node:util'
 import type { StatementSigner } from '../../../protocols/membership/statement.ts'
-import { LEASE_MS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
+import { LEASE_MS_MAX } from '../../../protocols/records/record.ts'
 import { safeParseAs } from '../../../protocols/schema.ts'
 import type { News } from '../../../protocols/volume/exchange.ts'
 import { compareWriters, History } from '../../../protocols/volume/history.ts'
@@ -26,6 +26,7 @@ import {
 } from '../../../protocols/volume/volume.ts'
 import { AgentError } from '../../base/error.ts'
 import { Listeners } from '../../base/listeners.ts'
+import { followRecords } from '../../engine/catalog/record-view.ts'
 import { peerIdOf, publisherOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 import { isDiskFull } from '../../engine/state/disk.ts'
@@ -86,24 +87,19 @@ export class VolumeCatalog implements Disposable {
     this.#network = network
     this.#inventory = inventory
     this.#signer = signer
-    const hear = (record: SignedRecord) => this.hear(peerIdOf(record.publisher), record.name, record)
-    records.own(VOLUME_KIND).forEach(hear)
-    records.list(VOLUME_KIND).forEach(records.guard(hear))
+    for (const record of records.own(VOLUME_KIND)) this.hear(self, record.name, record)
+    this.#stack.defer(
+      followRecords(records, { kind: VOLUME_KIND }, ({ publisher, name, record }) => {
+        const peerId = peerIdOf(publisher)
+        // What this node has in memory is never older than its record, and stays true when that expires.
+        if (peerId !== self || this.own(name) === undefined) this.hear(peerId, name, record)
+      }),
+    )
     for (const { network: id, key, entry } of inventory.list()) {
       if (id !== network.id || this.own(key) !== undefined) continue
       this.#set(self, key, { seq: 0, entry })
       this.#unsaved.add(key)
     }
-    this.#stack.defer(
-      records.onChange((changes) => {
-        for (const { kind, publisher, name, record } of changes) {
-          if (kind !== VOLUME_KIND) continue
-          const peerId = peerIdOf(publisher)
-          // What this node has in memory is never older than its record, and stays true when that expires.
-          if (peerId !== self || this.own(name) === undefined) this.hear(peerId, name, record)
-        }
-      }),
-    )
     const reconsider = () => {
       for (const key of this.keys()) this.#changed(key)
     }

@@ -1,4 +1,5 @@
 /** The VPN in one network: a view of the `device` and `links` records, and this node's own. Rules: protocols/vpn/spec.md. */
+
 import { isDeepStrictEqual } from 'node:util'
 import { LEASE_MS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
 import {
@@ -11,6 +12,7 @@ import {
   RECORD_NAME,
 } from '../../../protocols/vpn/records.ts'
 import type { MemberView } from '../../engine/catalog/members.ts'
+import { RecordView } from '../../engine/catalog/record-view.ts'
 import { peerIdOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { ClosedNetwork } from '../../engine/networks/closed-network.ts'
 
@@ -26,24 +28,17 @@ export type Neighbour = { peerId: string; rttMs: number }
 export class Site implements Disposable {
   readonly network: ClosedNetwork
   readonly #stack = new DisposableStack()
-  /** Both by peer id. */
-  readonly #devices = new Map<string, DeviceBody>()
-  readonly #links = new Map<string, Neighbour[]>()
+  readonly #devices: RecordView<DeviceBody>
+  readonly #links: RecordView<Neighbour[]>
 
   /** `onChange` runs when the devices, the policy or the members change. */
   constructor(network: ClosedNetwork, onChange: () => void) {
     const { records, membership, members } = network
     this.network = network
-    for (const [kind, leaseMs] of Object.entries(LEASES_MS)) {
-      records.list(kind, RECORD_NAME).forEach(records.guard((record) => this.#apply({ ...record, record })))
-      this.#stack.use(network.renew(kind, leaseMs))
-    }
-    this.#stack.defer(
-      records.onChange((changes) => {
-        for (const change of changes) this.#apply(change)
-        if (changes.some(({ kind }) => kind === DEVICE_KIND)) onChange()
-      }),
-    )
+    const devices = { kind: DEVICE_KIND, name: RECORD_NAME, onCommit: onChange }
+    this.#devices = this.#stack.use(new RecordView(records, devices, deviceIn))
+    this.#links = this.#stack.use(new RecordView(records, { kind: LINKS_KIND, name: RECORD_NAME }, neighboursIn))
+    for (const [kind, leaseMs] of Object.entries(LEASES_MS)) this.#stack.use(network.renew(kind, leaseMs))
     this.#stack.defer(membership.onChange(onChange))
     this.#stack.defer(members.onChange(onChange))
   }
@@ -54,19 +49,19 @@ export class Site implements Disposable {
 
   /** Those of the other members. None while this node is no member itself. */
   devices(): Device[] {
-    return [...this.#devices.keys()].flatMap((peerId) => this.deviceOf(peerId) ?? [])
+    return [...this.#devices.named(RECORD_NAME).keys()].flatMap((peerId) => this.deviceOf(peerId) ?? [])
   }
 
   deviceOf(peerId: string): Device | undefined {
     const { members, membership, self } = this.network
-    const [body, member] = [this.#devices.get(peerId), members.get(peerId)]
+    const [body, member] = [this.#devices.named(RECORD_NAME).get(peerId), members.get(peerId)]
     if (body === undefined || member === undefined || member.hasLeft || peerId === self) return undefined
     return membership.fault() === undefined ? { ...body, member } : undefined
   }
 
   /** By peer id, the members that each claims to reach without a relay. */
   get links(): ReadonlyMap<string, readonly Neighbour[]> {
-    return this.#links
+    return this.#links.named(RECORD_NAME)
   }
 
   nameOf(peerId: string): string {
@@ -81,7 +76,7 @@ export class Site implements Disposable {
 
   /** A slight change of a round-trip time is not worth a record. */
   publishLinks(body: LinksBody): void {
-    const before = new Map(this.#links.get(this.network.self)?.map(({ peerId, rttMs }) => [peerId, rttMs]))
+    const before = new Map(this.links.get(this.network.self)?.map(({ peerId, rttMs }) => [peerId, rttMs]))
     const isKnown = ({ to, rttMs }: LinksBody['links'][number]) =>
       Math.abs(rttMs - (before.get(peerIdOf(to)) ?? Number.NaN)) <= RTT_SLACK_MS + rttMs / 2
     if (before.size !== body.links.length || !body.links.every(isKnown)) this.#put(LINKS_KIND, body)
@@ -95,14 +90,8 @@ export class Site implements Disposable {
   #put(kind: keyof typeof LEASES_MS, body: DeviceBody | LinksBody): void {
     this.network.records.put({ kind, name: RECORD_NAME, body, leaseMs: LEASES_MS[kind] })
   }
+}
 
-  #apply(change: Pick<SignedRecord, 'publisher' | 'kind' | 'name'> & { record: SignedRecord | undefined }): void {
-    const { publisher, kind, name, record } = change
-    if (name !== RECORD_NAME || !Object.hasOwn(LEASES_MS, kind)) return
-    const peerId = peerIdOf(publisher)
-    const keep = <T>(all: Map<string, T>, value: T | undefined) =>
-      value === undefined ? all.delete(peerId) : all.set(peerId, value)
-    if (kind === DEVICE_KIND) keep(this.#devices, record && deviceIn(record))
-    else keep(this.#links, record && linksIn(record)?.links.map(({ to, rttMs }) => ({ peerId: peerIdOf(to), rttMs })))
-  }
+function neighboursIn(record: SignedRecord): Neighbour[] | undefined {
+  return linksIn(record)?.links.map(({ to, rttMs }) => ({ peerId: peerIdOf(to), rttMs }))
 }

@@ -15,7 +15,7 @@ import { vpcAddressOf } from '../../../../protocols/vpn/addresses.ts'
 import { AgentError } from '../../../base/error.ts'
 import { Listeners } from '../../../base/listeners.ts'
 import { isReservedHost, LOOPBACK_HOSTS } from '../../../base/reserved-names.ts'
-import { peerIdOf } from '../../../engine/credentials/keys/peer-id.ts'
+import { RecordView } from '../../../engine/catalog/record-view.ts'
 import type { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
 
 /** Definitions that this node goes on repeating after its apps have left their VPCs. Each takes a record, and other members choose how many there are. */
@@ -32,8 +32,8 @@ export class VpcCatalog implements Disposable {
   readonly faults = new Map<string, unknown>()
   readonly #network: ClosedNetwork
   readonly #stack = new DisposableStack()
-  /** By the VPC's name, then by peer id. */
-  readonly #vpcs = new Map<string, Map<string, Entry>>()
+  /** A record's name is that of its VPC. */
+  readonly #entries: RecordView<Entry>
   /** Every connection needs them. Both are cleared at each change. */
   readonly #residents = new Map<string, readonly Resident[]>()
   readonly #hosts = new Map<string, ReadonlyMap<string, Host>>()
@@ -42,18 +42,13 @@ export class VpcCatalog implements Disposable {
   constructor(network: ClosedNetwork) {
     const { records, membership, members } = network
     this.#network = network
-    records.list(VPC_KIND).forEach(records.guard((record) => this.#apply(record.publisher, record.name, record)))
     const notify = () => {
       this.#residents.clear()
       this.#hosts.clear()
       this.#listeners.emit()
     }
-    this.#stack.defer(
-      records.onChange((all) => {
-        const changes = all.filter(({ kind }) => kind === VPC_KIND)
-        for (const { publisher, name, record } of changes) this.#apply(publisher, name, record)
-        if (changes.length > 0) notify()
-      }),
+    this.#entries = this.#stack.use(
+      new RecordView(records, { kind: VPC_KIND, onCommit: notify }, (record, peerId) => this.#parse(record, peerId)),
     )
     this.#stack.defer(membership.onChange(notify))
     this.#stack.defer(members.onChange(notify))
@@ -71,7 +66,10 @@ export class VpcCatalog implements Disposable {
 
   /** Those that were created or are in use, sorted. */
   names(): string[] {
-    return [...this.#vpcs.keys()].filter((vpc) => this.definitionOf(vpc) ?? this.residentsOf(vpc).length > 0).sort()
+    return this.#entries
+      .names()
+      .filter((vpc) => this.definitionOf(vpc) ?? this.residentsOf(vpc).length > 0)
+      .sort()
   }
 
   /** Undefined for a VPC that nobody has created. */
@@ -94,7 +92,7 @@ export class VpcCatalog implements Disposable {
   hostsOf(vpc: string): ReadonlyMap<string, Host> {
     const known = this.#hosts.get(vpc)
     if (known !== undefined) return known
-    if (!this.#vpcs.has(vpc)) return new Map()
+    if (this.#entries.named(vpc).size === 0) return new Map()
     const { id, self, membership } = this.#network
     const addressOf = (key: Uint8Array, number: number) => vpcAddressOf(fromHex(id), vpc, key, number)
     const residents = Map.groupBy(this.residentsOf(vpc), ({ peerId }) => peerId)
@@ -179,7 +177,7 @@ export class VpcCatalog implements Disposable {
   }
 
   #entriesOf(vpc: string): Entry[] {
-    const all = [...(this.#vpcs.get(vpc)?.values() ?? [])]
+    const all = [...this.#entries.named(vpc).values()]
     return all.filter(({ peerId, key }) => this.#allows(peerId, key, `vpc:use ${vpc}`))
   }
 
@@ -187,17 +185,13 @@ export class VpcCatalog implements Disposable {
     return peerId === this.#network.self || this.#network.allows(key, verb)
   }
 
-  #apply(key: Uint8Array, vpc: string, record: SignedRecord | undefined): void {
-    const peerId = peerIdOf(key)
-    const body = record && vpcIn(record)
-    const entries = this.#vpcs.get(vpc) ?? new Map<string, Entry>()
+  #parse(record: SignedRecord, peerId: string): Entry | undefined {
+    const body = vpcIn(record)
+    if (body === undefined) return undefined
     const isFree = (host: string) => !LOOPBACK_HOSTS.has(host) && !isReservedHost(host, this.#network.name)
-    const apps = (body?.apps ?? []).filter(({ name }) => isFree(name))
+    const apps = body.apps.filter(({ name }) => isFree(name))
     for (const app of apps) app.aliases = app.aliases.filter(isFree)
-    if (body === undefined) entries.delete(peerId)
-    else entries.set(peerId, { ...body, apps, peerId, key })
-    if (entries.size === 0) this.#vpcs.delete(vpc)
-    else this.#vpcs.set(vpc, entries)
+    return { ...body, apps, peerId, key: record.publisher }
   }
 }
 

@@ -24,8 +24,9 @@ import {
   readPart,
 } from '../../../../protocols/records/filter.ts'
 import { Loop } from '../../../base/loop.ts'
-import { Chore, gradually } from '../../../engine/catalog/chore.ts'
+import { Chore } from '../../../engine/catalog/chore.ts'
 import type { Nodes } from '../../../engine/catalog/nodes.ts'
+import { followRecords } from '../../../engine/catalog/record-view.ts'
 import type { Change, Records } from '../../../engine/catalog/records.ts'
 import { peerIdOf } from '../../../engine/credentials/keys/peer-id.ts'
 import { CpuBudget } from '../../../engine/mesh/limits/cpu-budget.ts'
@@ -88,7 +89,6 @@ export class Filters implements Disposable {
   /** Those that were favoured when they last changed or connected. */
   readonly #favoured = new Set<StoreOf>()
   readonly #searches = new CpuBudget(SEARCH.share)
-  readonly #stopLoading: () => void
   readonly #unlisten: () => void
   readonly #unlistenPeers: () => void
   /** Stores whose publishers have connected. They take turns, so that a large filter does not delay a small one. */
@@ -104,13 +104,7 @@ export class Filters implements Disposable {
     const { records, peers } = options
     this.network = hexOf(records.network)
     this.#options = options
-    this.#stopLoading = gradually(
-      records.list(FILTER_KIND),
-      records.guard((record) => this.#apply({ ...record, record })),
-    )
-    this.#unlisten = records.onChange((changes) => {
-      for (const change of changes) if (change.kind === FILTER_KIND) this.#apply(change)
-    })
+    this.#unlisten = followRecords(records, { kind: FILTER_KIND, isGradual: true }, (change) => this.#apply(change))
     this.#reloads = new Chore(records.isClosed)
     this.#unlistenPeers = peers.onPeer((peerId) => {
       const store = this.#stores.get(peerId)
@@ -123,7 +117,6 @@ export class Filters implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    this.#stopLoading()
     this.#unlisten()
     this.#unlistenPeers()
     this.#reloader[Symbol.dispose]()
