@@ -6,8 +6,7 @@
 import type { Stream } from '@libp2p/interface'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
-import { Frames } from '../../../protocols/frame.ts'
-import { ERROR_CODES, MESSAGE_LENGTH_MAX } from '../../../protocols/run/exchange.ts'
+import { MESSAGE_LENGTH_MAX } from '../../../protocols/run/exchange.ts'
 import {
   decodeVolumeRequest,
   type Outcome,
@@ -19,20 +18,19 @@ import {
   type VolumeRequest,
 } from '../../../protocols/volume/exchange.ts'
 import { nameOf } from '../../../protocols/volume/volume.ts'
-import { untilAborted, withTimeout } from '../../base/abort.ts'
-import { AgentError, reasonOf } from '../../base/error.ts'
+import { untilAborted } from '../../base/abort.ts'
+import { AgentError } from '../../base/error.ts'
 import { Slots } from '../../base/slots.ts'
 import type { Audit } from '../../engine/credentials/audit/audit.ts'
 import { allowHint } from '../../engine/credentials/missing-right.ts'
 import type { Gate } from '../../engine/mesh/admission/gate.ts'
+import { errorReply, Replies } from '../../engine/mesh/replies.ts'
 import { refusalOf } from './askers.ts'
 import { push, SILENCE_MS_MAX } from './transfer.ts'
 import type { Volumes } from './volumes.ts'
 
 /** Each is a process of the root helper. */
 const SENDS_MAX = 32
-/** For the request to arrive, and for the asker to take the last reply. */
-const FRAME_MS_MAX = 30_000
 const AUDITED = new Set<VolumeRequest['op']>(['hold', 'attach', 'set', 'restore', 'release', 'remove'])
 
 export type VolumeServerDeps = { volumes: Volumes; gate: Pick<Gate, 'onProven'>; audit: Pick<Audit, 'append'> }
@@ -63,19 +61,12 @@ export class VolumeServer implements AsyncDisposable {
 
   async #serve(stream: Stream, peerId: string): Promise<void> {
     const { catalog, network } = this.#deps.volumes
-    const frames = new Frames(stream)
-    const [gone, abort] = [new AbortController(), new AbortController()]
-    stream.addEventListener('close', () => {
-      for (const one of [gone, abort]) one.abort(new AgentError('cancelled', 'the asker disconnected'))
-    })
-    const first = await frames.read(withTimeout(FRAME_MS_MAX, gone.signal), VOLUME_FRAME_BYTES_MAX)
-    if (first === undefined) return await frames.close()
-    // Each frame must be written whole before the next begins.
-    let sent = Promise.resolve()
-    const write = (frame: Uint8Array) => {
-      sent = sent.then(() => frames.write(frame, gone.signal))
-      return untilAborted(sent, abort.signal)
-    }
+    const replies = new Replies(stream)
+    const abort = new AbortController()
+    replies.gone.addEventListener('abort', () => abort.abort(replies.gone.reason))
+    const first = await replies.readRequest(VOLUME_FRAME_BYTES_MAX)
+    if (first === undefined) return
+    const write = (frame: Uint8Array) => untilAborted(replies.write(frame), abort.signal)
     let last: VolumeReply
     let told = () => ({})
     this.#running.add(abort)
@@ -87,17 +78,14 @@ export class VolumeServer implements AsyncDisposable {
       const outcome = await this.#answer(request, { peerId, key, write, abort })
       last = { type: 'done', ...told(), outcome: JSON.parse(JSON.stringify(outcome)) }
     } catch (error) {
-      if (gone.signal.aborted) return
+      if (replies.gone.aborted) return
       if (!(error instanceof AgentError || error instanceof WireError || abort.signal.aborted))
         network.log.error({ err: error, peerId }, 'volume.request_failed')
       last = { ...errorReply(abort.signal.reason ?? error), ...told() }
     } finally {
       this.#running.delete(abort)
     }
-    const limited = withTimeout(FRAME_MS_MAX)
-    await untilAborted(sent, limited)
-    await frames.write(encodeCbor(last), limited)
-    await frames.close(limited)
+    await replies.end(encodeCbor(last))
   }
 
   /** Aborts the request if the grant is lost before the result is disposed. @throws {AgentError} `not-allowed` */
@@ -169,16 +157,5 @@ export class VolumeServer implements AsyncDisposable {
       if (!abort.signal.aborted) replica.doubt()
       throw error
     }
-  }
-}
-
-function errorReply(error: unknown): Extract<VolumeReply, { type: 'error' }> {
-  const known = error instanceof AgentError ? error : undefined
-  const next = error instanceof WireError ? 'If that machine has an older agent, upgrade it.' : known?.next
-  return {
-    type: 'error',
-    code: ERROR_CODES.find((code) => code === known?.code) ?? 'failed',
-    message: reasonOf(error).slice(0, MESSAGE_LENGTH_MAX),
-    ...(next !== undefined && { next }),
   }
 }

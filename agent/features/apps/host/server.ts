@@ -8,14 +8,13 @@ import type { Stream } from '@libp2p/interface'
 import { manifestCid } from '../../../../protocols/artifact/artifact.ts'
 import { encodeCbor } from '../../../../protocols/cbor.ts'
 import { WireError } from '../../../../protocols/error.ts'
-import { Frames } from '../../../../protocols/frame.ts'
+import type { Frames } from '../../../../protocols/frame.ts'
 import { isRepeatable } from '../../../../protocols/ordinal.ts'
 import { decodeApp } from '../../../../protocols/run/app.ts'
 import {
   CHUNK_BYTES_MAX,
   decodeRunInput,
   decodeRunRequest,
-  ERROR_CODES,
   MESSAGE_LENGTH_MAX,
   REQUEST_BYTES_MAX,
   type ReplyOf,
@@ -30,11 +29,12 @@ import {
 import type { Vote } from '../../../../protocols/run/failover.ts'
 import type { InstanceBody } from '../../../../protocols/run/instance.ts'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
-import { AgentError, reasonOf } from '../../../base/error.ts'
+import { AgentError } from '../../../base/error.ts'
 import type { Audit } from '../../../engine/credentials/audit/audit.ts'
 import { peerIdOf } from '../../../engine/credentials/keys/peer-id.ts'
 import { allowHint } from '../../../engine/credentials/missing-right.ts'
 import type { Gate } from '../../../engine/mesh/admission/gate.ts'
+import { errorReply, Replies, UPGRADE } from '../../../engine/mesh/replies.ts'
 import type { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
 import type { FileServer } from '../files/server.ts'
 import type { Logs } from '../logs/logs.ts'
@@ -49,11 +49,8 @@ import { execIn, feedContainer, usageOf } from './output.ts'
 import { type Asker, isEntering, verbsOf } from './rights.ts'
 import type { Work } from './supply.ts'
 
-/** For the request to arrive, and for the asker to take the last reply. */
-const FRAME_MS_MAX = 30_000
 /** For the supervisor to learn that a container whose log has ended has ended too. */
 const ENDED_MS_MAX = 5_000
-const UPGRADE = 'If that machine has an older agent, upgrade it.'
 const AUDITED = new Set<RunRequest['op']>([
   'fetch',
   'pull',
@@ -361,30 +358,27 @@ export class RunServer implements AsyncDisposable {
   }
 
   async #serve(stream: Stream, peerId: string): Promise<void> {
-    const frames = new Frames(stream)
-    const gone = new AbortController()
-    stream.addEventListener('close', () => gone.abort(new AgentError('cancelled', 'the asker disconnected')))
-    const signal = AbortSignal.any([gone.signal, this.#stopping.signal])
-    const first = await frames.read(withTimeout(FRAME_MS_MAX, signal), REQUEST_BYTES_MAX)
-    if (first === undefined) return await frames.close()
-    // Each frame must be written whole before the next begins.
-    let sent = Promise.resolve()
-    const send = (reply: RunReply) => {
-      sent = sent.then(() => frames.write(encodeCbor(reply), gone.signal))
-      return sent
+    const replies = new Replies(stream)
+    const signal = AbortSignal.any([replies.gone, this.#stopping.signal])
+    const first = await replies.readRequest(REQUEST_BYTES_MAX, signal)
+    if (first === undefined) return
+    const exchange: Exchange = {
+      input: inputOf(replies.frames, signal),
+      send: async (reply) => await replies.write(encodeCbor(reply)),
+      signal,
     }
     let last: RunReply
     try {
-      last = await this.answer(decodeRunRequest(first), peerId, { input: inputOf(frames, signal), send, signal })
+      last = await this.answer(decodeRunRequest(first), peerId, exchange)
     } catch (error) {
-      if (gone.signal.aborted) return
+      if (replies.gone.aborted) return
       if (!(error instanceof AgentError || error instanceof WireError))
         this.#deps.network.log.error({ err: error, peerId }, 'instance.request_failed')
       last = errorReply(error)
+      // An asker that is still there to read this was not the one who cancelled.
+      if (error instanceof AgentError && error.code === 'cancelled') last.code = 'unavailable'
     }
-    const limited = withTimeout(FRAME_MS_MAX)
-    await untilAborted(send(last), limited)
-    await frames.close(limited)
+    await replies.end(encodeCbor(last))
   }
 }
 
@@ -407,17 +401,4 @@ async function jobEnded({ supervisor }: Instance, signal: AbortSignal): Promise<
   supervisor?.ended()
   while (supervisor !== undefined && supervisor.status.state !== 'exited' && !limited.aborted)
     await untilAborted(supervisor.changed, limited).catch(() => undefined)
-}
-
-function errorReply(error: unknown): RunReply {
-  const known = error instanceof AgentError ? error : undefined
-  const next = error instanceof WireError ? UPGRADE : known?.next
-  // An asker that is still there to read this was not the one who cancelled.
-  const own = known?.code === 'cancelled' ? 'unavailable' : known?.code
-  return {
-    type: 'error',
-    code: ERROR_CODES.find((code) => code === own) ?? 'failed',
-    message: reasonOf(error).slice(0, MESSAGE_LENGTH_MAX),
-    ...(next !== undefined && { next }),
-  }
 }
