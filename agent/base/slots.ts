@@ -1,84 +1,75 @@
-/** Semaphores with a first-come, first-served queue. */
+/** Semaphores with a first-come, first-served queue. A caller that must bound the queue checks `demand` first. */
 import { onAbort } from './abort.ts'
 
 export class Slots {
-  #free: number
+  readonly #count: number
+  #held = 0
   readonly #waiting = new Set<() => void>()
 
   constructor(count: number) {
-    this.#free = count
+    this.#count = count
+  }
+
+  /** The number of callers that hold a slot or wait for one. */
+  get demand(): number {
+    return this.#held + this.#waiting.size
   }
 
   /** Resolves with an idempotent release function. */
   async take(signal: AbortSignal): Promise<() => void> {
-    while (this.#free === 0) await this.#turn(signal)
-    if (signal.aborted) {
-      this.#wakeNext()
-      throw signal.reason as Error
-    }
-    this.#free--
-    let held = true
-    return () => {
-      if (!held) return
-      held = false
-      this.#free++
-      this.#wakeNext()
-    }
+    signal.throwIfAborted()
+    if (this.#held < this.#count) this.#held++
+    else await this.#handover(signal)
+    const held = new DisposableStack()
+    held.defer(() => this.#release())
+    if (signal.aborted) held.dispose()
+    signal.throwIfAborted()
+    return () => held.dispose()
   }
 
-  #wakeNext(): void {
+  async #handover(signal: AbortSignal): Promise<void> {
+    const { promise, resolve, reject } = Promise.withResolvers<void>()
+    this.#waiting.add(resolve)
+    using _listening = onAbort(signal, () => this.#waiting.delete(resolve) && reject(signal.reason))
+    await promise
+  }
+
+  /** Hands the slot straight to the longest waiter, so that no newcomer can take it first. */
+  #release(): void {
     const [next] = this.#waiting
-    next?.()
-  }
-
-  #turn(signal: AbortSignal): Promise<void> {
-    if (signal.aborted) return Promise.reject(signal.reason as Error)
-    return new Promise((resolve, reject) => {
-      const settle = (act: () => void) => {
-        this.#waiting.delete(onTurn)
-        listening[Symbol.dispose]()
-        act()
-      }
-      const onTurn = () => settle(resolve)
-      const listening = onAbort(signal, () => settle(() => reject(signal.reason as Error)))
-      this.#waiting.add(onTurn)
-    })
+    if (next === undefined) this.#held--
+    else {
+      this.#waiting.delete(next)
+      next()
+    }
   }
 }
 
-/** A limit per peer or user combined with a global one. */
+/** A limit for each peer or user, and optionally one for all together. */
 export class SlotsByPeer {
   readonly #each: number
   readonly #all: Slots
-  readonly #of = new Map<string, { slots: Slots; users: number }>()
+  readonly #of = new Map<string, Slots>()
 
-  constructor(each: number, all: number) {
+  constructor(each: number, all = Number.POSITIVE_INFINITY) {
     this.#each = each
     this.#all = new Slots(all)
   }
 
+  demand(peerId: string): number {
+    return this.#of.get(peerId)?.demand ?? 0
+  }
+
+  /** Resolves with an idempotent release function. */
   async take(peerId: string, signal: AbortSignal): Promise<() => void> {
-    const entry = this.#of.get(peerId) ?? { slots: new Slots(this.#each), users: 0 }
-    this.#of.set(peerId, entry)
-    entry.users++
-    const leave = () => {
-      if (--entry.users === 0) this.#of.delete(peerId)
-    }
-    let freeOne: (() => void) | undefined
-    try {
-      freeOne = await entry.slots.take(signal)
-      const freeAll = await this.#all.take(signal)
-      return () => {
-        if (freeOne === undefined) return
-        freeAll()
-        freeOne()
-        freeOne = undefined
-        leave()
-      }
-    } catch (error) {
-      freeOne?.()
-      leave()
-      throw error
-    }
+    const own = this.#of.getOrInsertComputed(peerId, () => new Slots(this.#each))
+    using taken = new DisposableStack()
+    taken.defer(() => {
+      if (this.demand(peerId) === 0) this.#of.delete(peerId)
+    })
+    taken.defer(await own.take(signal))
+    taken.defer(await this.#all.take(signal))
+    const held = taken.move()
+    return () => held.dispose()
   }
 }

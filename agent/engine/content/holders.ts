@@ -21,7 +21,7 @@ export const BLOBS_MAX = 64
 export class Holders implements AsyncDisposable {
   readonly #sessions: PieceSessions
   readonly #log: Log
-  readonly #ofPeer = new SlotsByPeer(STREAMS_MAX, Number.POSITIVE_INFINITY)
+  readonly #ofPeer = new SlotsByPeer(STREAMS_MAX)
 
   constructor(streams: OpenStreams, log: Log) {
     this.#sessions = new PieceSessions(streams)

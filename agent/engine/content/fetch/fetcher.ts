@@ -90,7 +90,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #jobs = new Map<Digest, FetchJob>()
   readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
   readonly #strangers = {
-    byPeer: new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, Number.POSITIVE_INFINITY),
+    byPeer: new SlotsByPeer(DOWNLOADS_PER_PEER_MAX),
     streams: new RangeSlots(STRANGERS_DOWNLOADS_MAX),
     longLists: new RangeSlots(LONG_LISTS_MAX),
   }

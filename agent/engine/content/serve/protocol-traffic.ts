@@ -3,6 +3,7 @@
  * It has its own scheduler, because behind the pieces a member's long download would cut this node off from the open
  * network.
  */
+import { TokenBucket } from '../../../base/token-bucket.ts'
 import { type OutputLimit, TURN_BYTES_MAX } from '../../mesh/limits/output-limit.ts'
 import { Uploads, type UploadsInit } from './uploads.ts'
 
@@ -21,8 +22,8 @@ export class ProtocolTraffic implements OutputLimit, Disposable {
   readonly #uploads: Uploads
   readonly #isMember: (peerId: string) => boolean
   #rateBytes: number | undefined
-  /** Up to when the allowance for relayed gossip is spent, by `performance.now()`. */
-  #relayedUntilMs = Number.NEGATIVE_INFINITY
+  /** A token is a millisecond of the rate for relayed gossip. */
+  readonly #relayed = new TokenBucket({ burst: RELAYED_BURST_MS, everyMs: 1 })
 
   constructor(init: Required<Pick<UploadsInit, 'rateBytes' | 'isMember' | 'hostOf'>>) {
     this.#uploads = new Uploads(init)
@@ -49,11 +50,9 @@ export class ProtocolTraffic implements OutputLimit, Disposable {
 
   mayRelay(bytes: number): boolean {
     if (this.#rateBytes === undefined) return true
-    const now = performance.now()
     const costMs = (bytes * 1_000) / (this.#rateBytes * RELAYED_SHARE)
-    const untilMs = Math.max(this.#relayedUntilMs, now - RELAYED_BURST_MS) + costMs
-    if (untilMs > now) return false
-    this.#relayedUntilMs = untilMs
+    if (costMs > this.#relayed.tokens()) return false
+    this.#relayed.take(costMs)
     return true
   }
 

@@ -13,6 +13,7 @@
  *
  * libp2p's own limits are off (stack.ts), because they use one global count and refuse the latest arrival.
  */
+
 import type {
   ConnectionEncrypter,
   ConnectionGater,
@@ -24,6 +25,7 @@ import type {
 import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../../../protocols/error.ts'
 import { untilAborted } from '../../../base/abort.ts'
+import { TokenBucket } from '../../../base/token-bucket.ts'
 import { hostIn, isLocalRange, rangeOf, siteOf } from '../addresses.ts'
 import { CpuBudget } from '../limits/cpu-budget.ts'
 import { SetupTime } from '../limits/setup-time.ts'
@@ -108,8 +110,7 @@ export class Newcomers {
   readonly #times = new WeakMap<MessageStream, SetupTime>()
   readonly #budget = new CpuBudget(HANDSHAKES_SHARE)
   readonly #charge: (cpuMs: number) => void
-  /** When each site's handshakes will have been paid for. Sites that owe nothing are dropped. */
-  readonly #paidMs = new Map<string, number>()
+  readonly #siteRate = new TokenBucket(RANGE)
   /** Requests for a handshake, by site and by range. */
   readonly #asked = new RecentCounts()
   /**
@@ -303,7 +304,7 @@ export class Newcomers {
         this.#retry = setTimeout(() => this.#beginNext(), RANGE.everyMs).unref()
         return
       }
-      this.#bill(next)
+      if (!next.isMemberRange) this.#siteRate.take(1, next.site)
       if (next.host !== undefined) this.#begun.add(next.host)
       this.#waiting.delete(next)
       this.#handshakes.add(next)
@@ -332,18 +333,11 @@ export class Newcomers {
       Number(isMembers(b)) - Number(isMembers(a)) ||
       begunBy(a) - begunBy(b)
     let next: Newcomer | undefined
-    const dueMs = performance.now() + RANGE.burst * RANGE.everyMs
     for (const one of this.#waiting) {
-      const mayBegin = one.isMemberRange || (this.#paidMs.get(one.site) ?? 0) < dueMs
+      const mayBegin = one.isMemberRange || this.#siteRate.tokens(one.site) > 0
       if (mayBegin && (next === undefined || compare(one, next) <= 0)) next = one
     }
     return next
-  }
-
-  #bill({ isMemberRange, site }: Newcomer): void {
-    const nowMs = performance.now()
-    for (const [one, paidMs] of this.#paidMs) if (paidMs <= nowMs) this.#paidMs.delete(one)
-    if (!isMemberRange) this.#paidMs.set(site, (this.#paidMs.get(site) ?? nowMs) + RANGE.everyMs)
   }
 
   readonly #pay = (workedMs: number): void => {

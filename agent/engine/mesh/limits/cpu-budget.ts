@@ -1,23 +1,23 @@
 /** A share of the event loop's CPU time, for input from strangers that does not arrive on their own streams (see strangers-time.ts for those). */
 
 import { cpuMs } from '../../../base/slices.ts'
+import { TokenBucket } from '../../../base/token-bucket.ts'
 
 /** Honest input comes in bursts, as when many nodes start. */
 const BURST_MS = 300
 
 export class CpuBudget {
-  readonly #share: number
-  /** When all work so far will have been paid for. */
-  #paidMs = 0
+  /** A token is a millisecond of CPU time. */
+  readonly #bucket: TokenBucket
 
   /** @param share from 0 to 1 */
   constructor(share: number) {
-    this.#share = share
+    this.#bucket = new TokenBucket({ burst: BURST_MS, everyMs: 1 / share })
   }
 
   /** How long until more work is allowed; 0 if it is allowed now. */
   get waitMs(): number {
-    return Math.max(0, this.#paidMs - performance.now() - BURST_MS / this.#share)
+    return this.#bucket.waitMs()
   }
 
   /** Runs synchronous work and charges for it, even if it throws. */
@@ -32,6 +32,6 @@ export class CpuBudget {
 
   /** Charges CPU time, such as an estimate for asynchronous work. */
   charge(ms: number): void {
-    this.#paidMs = Math.max(this.#paidMs, performance.now()) + ms / this.#share
+    this.#bucket.take(ms)
   }
 }

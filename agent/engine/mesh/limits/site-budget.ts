@@ -3,7 +3,9 @@
  * leaves room for a newcomer, unless it comes from more sites than are remembered. Local users have that many, so they have a budget of their own.
  * Only the first few requests of an address (IPv6: a /56) count against its neighbours in the site.
  */
+
 import { setLatest } from '../../../../protocols/latest.ts'
+import { type Rate, TokenBucket } from '../../../base/token-bucket.ts'
 import { isLocalRange, rangeOf, siteOf, tenantOf } from '../addresses.ts'
 
 /** A site's earlier requests count half as much after this long. */
@@ -16,24 +18,20 @@ const UNWEIGHTED_SHARE = 1 / 8
 const FOR_SITE_MAX = 8
 
 /** Returns a function that counts a request from an IP address, and tells whether to serve it. In a flood, it counts `floodWeight` times. */
-export function siteBudget(
-  rate: { readonly burst: number; readonly everyMs: number },
-  now = () => performance.now(),
-): (host: string, floodWeight?: number) => boolean {
+export function siteBudget(rate: Rate, now = () => performance.now()): (host: string, floodWeight?: number) => boolean {
   const [countSite, countHost] = [fadingCount(), fadingCount()]
-  /** When the requests so far will have been paid for. */
-  const paidMs = { local: 0, remote: 0 }
+  const bucket = new TokenBucket(rate, now)
   return (host, floodWeight = 1) => {
     const [range, nowMs] = [rangeOf(host), now()]
     const ofHost = countHost(tenantOf(host), 1, nowMs)
     const count = Math.max(ofHost, countSite(siteOf(range), Number(ofHost < FOR_SITE_MAX), nowMs))
     const payer = isLocalRange(range) ? 'local' : 'remote'
-    const left = rate.burst - Math.max(0, paidMs[payer] - nowMs) / rate.everyMs
+    const left = bucket.tokens(payer)
     const weight = left > rate.burst * (1 - UNWEIGHTED_SHARE) ? 1 : floodWeight
     // A site that has asked before must leave its margin whatever the weight.
     const margin = Math.min(count, rate.burst / 2) + Math.min(count, 1) * (weight - 1)
     if (left < 1 + margin) return false
-    paidMs[payer] = Math.max(paidMs[payer], nowMs) + weight * rate.everyMs
+    bucket.take(weight, payer)
     return true
   }
 }

@@ -1,4 +1,5 @@
 /** Turns to open streams: in order, so many at once to each peer, and whoever goes away leaves no gap. */
+import { setImmediate as settled } from 'node:timers/promises'
 import { describe, expect, it } from 'vitest'
 import { OpeningQueue } from '../../../../../agent/engine/mesh/limits/opening-queue.ts'
 
@@ -21,15 +22,17 @@ describe('streams that are opened', () => {
     const openingQueue = new OpeningQueue()
     const all = Array.from({ length: 40 }, () => opening(openingQueue, 'pear'))
     const begun = () => all.filter(({ state }) => state.isBegun).length
+    await settled()
     const first = begun()
     expect(first).toBeLessThan(40)
     const other = opening(openingQueue, 'plum')
+    await settled()
     expect(other.state.isBegun).toBe(true)
     all[0]?.finish()
     all[1]?.fail()
     await expect(all[0]?.done).resolves.toBe('open')
     await expect(all[1]?.done).rejects.toThrow('no')
-    await Promise.resolve()
+    await settled()
     expect(begun()).toBe(first + 2)
     expect(all.slice(0, first + 2).every(({ state }) => state.isBegun)).toBe(true)
     for (const one of all) one.finish()
@@ -46,7 +49,7 @@ describe('streams that are opened', () => {
     await expect(impatient.done).rejects.toThrow('gone away')
     running[0]?.finish()
     await running[0]?.done
-    await Promise.resolve()
+    await settled()
     expect([impatient.state.isBegun, patient.state.isBegun]).toEqual([false, true])
     await expect(opening(openingQueue, 'pear', over.signal).done).rejects.toThrow('gone away')
   })
