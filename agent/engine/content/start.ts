@@ -16,8 +16,7 @@ import { BulkServer } from './bulk/server.ts'
 import type { Fault } from './content.ts'
 import { Downloads } from './downloads.ts'
 import { Fetcher } from './fetch/fetcher.ts'
-import type { Lie } from './fetch/lies.ts'
-import { Lies } from './fetch/lies.ts'
+import { type Lie, Lies } from './fetch/lies.ts'
 import { MinimumRate } from './fetch/minimum-rate.ts'
 import { PassThrough } from './fetch/pass-through.ts'
 import { SharedFetches } from './fetch/shared-fetches.ts'
@@ -25,8 +24,7 @@ import { Holders } from './holders.ts'
 import { Holdings } from './holdings.ts'
 import { ProtocolTraffic } from './serve/protocol-traffic.ts'
 import { Recipients } from './serve/recipients.ts'
-import type { PieceServerInit } from './serve/server.ts'
-import { PieceServer } from './serve/server.ts'
+import { PieceServer, type PieceServerInit } from './serve/server.ts'
 import { Uploads } from './serve/uploads.ts'
 import { Sides } from './sides.ts'
 import { BlobIndex } from './store/blob-index.ts'
@@ -48,7 +46,7 @@ type ContentDeps = {
   host: Host
   /** Networks are given by their ids. */
   access: {
-    gate: Pick<Gate, 'isMember' | 'networkOf'>
+    gate: Pick<Gate, 'isMember'>
     mayFetch(peerId: string, network: string, verbs?: readonly string[]): boolean
     mayAsk(peerId: string, network: string): boolean
     noteLie(lie: Lie): void
@@ -76,7 +74,7 @@ export type Content = Awaited<ReturnType<typeof startContent>>
 export async function startContent(context: Context<ContentKeys>, { host, access, holders }: ContentDeps) {
   const { config, state, db, key, log, stack } = context
   const { quotaBytes, lanePort: port } = config
-  const [streams, self, { isMember, networkOf }] = [host, host.peerId, access.gate]
+  const [streams, self, { isMember }] = [host, host.peerId, access.gate]
   const { onFault, onLie, verbsOf, ...rules } = contentRules(context, access)
   const { mayFetch, guardFile } = rules
 
@@ -87,7 +85,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const pins = new Pins({ db, index, blobs })
   stack.use(index.notes)
   const hostOf = (peerId: string) => host.hostOf(peerId)
-  const sharing = { rateBytes: config.uploadRateBytes, isMember, networkOf, hostOf }
+  const sharing = { rateBytes: config.uploadRateBytes, isMember, hostOf }
   const uploads = stack.use(new Uploads(sharing))
   const protocolTraffic = stack.use(new ProtocolTraffic(sharing))
   host.useOutputLimit(protocolTraffic)

@@ -3,8 +3,8 @@
  *
  * Each piece is sent in a turn. The waiting peer that has received the fewest bytes goes next (start-time fair
  * queueing, Goyal et al. 1996), so sixteen streams gain nothing over one. Idle peers earn no credit. Members of closed
- * networks go before strangers and have their own slots. They share by network first, and strangers by address range and then by address, so sixty keys gain
- * nothing either. Under contention a peer has one piece in flight; otherwise one per stream.
+ * networks go before strangers and have their own slots. Strangers share by address range and then by address, so
+ * sixty keys gain nothing either. Under contention a peer has one piece in flight; otherwise one per stream.
  *
  * The rate limit is exceeded by at most one piece each for members and strangers. A new peer that would wait too long is told that this node is busy,
  * so that it tries another. Slow readers lose their slot quickly and do not hold up the others.
@@ -15,8 +15,8 @@ import { onAbort } from '../../../base/abort.ts'
 import { rangeOf, siteOf } from '../../mesh/addresses.ts'
 
 /**
- * Concurrent turns, for members and strangers separately; each costs a piece of memory and a share of the link. A network or address range that has
- * none gets one regardless.
+ * Concurrent turns, for members and strangers separately; each costs a piece of memory and a share of the link. An
+ * address range that has none gets one regardless.
  */
 const SLOTS_MAX = 32
 /** A longer turn is stalled by its peer, so its slot is freed. */
@@ -38,7 +38,7 @@ const BUCKETS = ['members', 'all'] as const
 type Turn = { bytes: number; begin: (end: () => void) => void }
 /** Virtual time: `givenBytes` of the last one served, at the start of its turn. */
 type Clock = { clockBytes: number }
-/** The members of one network, or the strangers of one address range. Its clock is for its hosts. */
+/** All members, or the strangers of one address range. Its clock is for its hosts. */
 type Group = Clock & { readonly isMember: boolean; readonly name: string; givenBytes: number }
 /** A member, or the strangers that have the same address. Its clock is for them. */
 type Host = Clock & { readonly address: string | undefined; givenBytes: number }
@@ -58,8 +58,6 @@ export type UploadsInit = {
   rateBytes?: number | undefined
   /** Whether the peer shares a closed network with this node. */
   isMember?: (peerId: string) => boolean
-  /** The network whose share a member uses. */
-  networkOf?: (peerId: string) => string | undefined
   /** A stranger's IP address. Those without one share a range. If this is left out, each stranger has its own. */
   hostOf?: (peerId: string) => string | undefined
   now?: () => number
@@ -70,7 +68,6 @@ export type UploadsInit = {
 export class Uploads implements Disposable {
   readonly #now: () => number
   readonly #isMember: NonNullable<UploadsInit['isMember']>
-  readonly #networkOf: UploadsInit['networkOf']
   readonly #hostOf: UploadsInit['hostOf']
   readonly #after: NonNullable<UploadsInit['after']>
   readonly #peers = new Map<string, PeerQueue>()
@@ -89,7 +86,6 @@ export class Uploads implements Disposable {
 
   constructor(init: UploadsInit = {}) {
     const { rateBytes, isMember = () => false, now = () => performance.now(), after = timer } = init
-    this.#networkOf = init.networkOf
     this.#hostOf = init.hostOf
     this.#now = now
     this.#isMember = isMember
@@ -206,7 +202,7 @@ export class Uploads implements Disposable {
     const isMember = this.#isMember(peerId)
     const address = isMember ? peerId : this.#hostOf?.(peerId)
     const site = () => (this.#hostOf === undefined ? peerId : siteOf(rangeOf(address ?? '')))
-    const name = isMember ? (this.#networkOf?.(peerId) ?? '') : site()
+    const name = isMember ? '' : site()
     let known: Group | undefined
     for (const { group, host } of this.#peers.values()) {
       if (group.isMember !== isMember || group.name !== name) continue

@@ -226,19 +226,6 @@ export class Gate implements Disposable {
   /** Whether a connected peer shares a closed network with this node. */
   readonly isMember = (peerId: string): boolean => (this.admitted(peerId)?.members.length ?? 0) > 0
 
-  /** The id of the network whose share of slots a connected member uses: of those that it is in, the one with the fewest connected members. */
-  readonly networkOf = (peerId: string): string | undefined => {
-    const networks = this.admitted(peerId)?.members.map(({ network }) => network) ?? []
-    const sizeOf = (network: Uint8Array) =>
-      this.#live
-        .keys()
-        .filter((one) => this.memberOf(network, one))
-        .toArray().length
-    const sized = networks.map((network) => ({ network, size: networks.length > 1 ? sizeOf(network) : 0 }))
-    const [smallest] = sized.sort((a, b) => a.size - b.size)
-    return smallest && hexOf(smallest.network)
-  }
-
   /** Returns a test of whether a member has been revoked since. For one that is not connected now, only its key is known, and not its issuer. */
   revocationTest(peerId: string): () => boolean {
     const { party } = this.#options

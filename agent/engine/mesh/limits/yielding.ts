@@ -1,7 +1,6 @@
 /**
  * Fair eviction. Slots are shared by group (an address range or a peer), so a greedy group evicts only itself: the victim is the longest idle holder in
  * the largest group. IPv6 ranges are compared by site first. Within a range, the address that holds the most goes first, so that a neighbour cannot evict others.
- * Members' slots are shared by network first, since the owner of one network can invent any number of members.
  */
 import { siteOf } from '../addresses.ts'
 
@@ -9,8 +8,6 @@ export type Holder = {
   readonly group: string
   /** Its address within the group, where that is known. */
   readonly host?: string | undefined
-  /** The closed network whose share it uses. Undefined for a stranger. */
-  readonly network?: string | undefined
   /** Time of its last activity; all holders must use the same clock. */
   readonly activeMs: number
 }
@@ -31,16 +28,6 @@ export function yielding<One extends Holder>(holders: Iterable<One>, newcomersGr
   for (const one of largest([...hosts.values()], ({ length }) => length).flat())
     if (idlest === undefined || one.activeMs < idlest.activeMs) idlest = one
   return idlest
-}
-
-/** The holders in the fullest network, if that would still have as many as the newcomer's after giving it a slot. Otherwise none. */
-export function overShare<One extends Pick<Holder, 'network'>>(
-  holders: readonly One[],
-  network: string | undefined,
-): One[] {
-  const byNetwork = Map.groupBy(holders, (one) => one.network)
-  const [fullest = []] = largest([...byNetwork.values()], ({ length }) => length)
-  return fullest.length > (byNetwork.get(network)?.length ?? 0) + 1 ? fullest : []
 }
 
 /**

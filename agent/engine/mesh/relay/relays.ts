@@ -25,7 +25,6 @@ import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { peerIdOf, publisherOf } from '../../credentials/keys/peer-id.ts'
 import { closedSignal } from '../limits/closed-streams.ts'
-import { type Holder, overShare, yielding } from '../limits/yielding.ts'
 import type { Streams } from '../streams.ts'
 import { Prelude } from '../transports/prelude.ts'
 import type { RelayTransport } from './relay-transport.ts'
@@ -35,7 +34,7 @@ import { splice } from './splice.ts'
 const EXCHANGE_MS_MAX = 5_000
 /** Noise, hello and yamux through the relay. */
 const ACCEPT_MS_MAX = 10_000
-/** Connections relayed at once, shared equally among networks. Each may buffer two yamux windows, on top of the cost of its traffic. */
+/** Connections relayed at once. Each may buffer two yamux windows, on top of the cost of its traffic. */
 const CARRIED_MAX = 128
 /** Divided among the windows of relayed connections, in each direction. A window that is already larger shrinks as it is used. */
 const WINDOWS_BYTES = 64 * 1024 * 1024
@@ -91,8 +90,8 @@ export type RelaysOptions = {
 export class Relays implements AsyncDisposable {
   readonly #options: RelaysOptions
   readonly #networks = new Map<string, RelayNetwork>()
-  /** Active and pending relayed streams. The group is the responsible member, and the time that of the request. */
-  readonly #carried = new Map<Stream, Holder & { stream: Stream }>()
+  /** Active and pending relayed streams. */
+  readonly #carried = new Map<Stream, Pick<Joining, 'network' | 'by'>>()
   /** Relays at which this node is a guest, by target peer. */
   readonly #guestAt = new Map<string, string>()
   /** One attempt per peer at a time. */
@@ -127,9 +126,8 @@ export class Relays implements AsyncDisposable {
   /** Call after a policy change: stops relaying for members that lost the grant. */
   recheck(id: string): void {
     const changed = this.#networks.get(id)
-    for (const { stream, group, network } of this.#carried.values())
-      if (network === id && changed?.mayUse(group) === false)
-        stream.abort(new Error('the grant relay:use was withdrawn'))
+    for (const [stream, { network, by }] of this.#carried)
+      if (network === id && changed?.mayUse(by) === false) stream.abort(new Error('the grant relay:use was withdrawn'))
   }
 
   /** Connections that this node relays for others. */
@@ -277,24 +275,13 @@ export class Relays implements AsyncDisposable {
     const network = this.#networks.get(id)
     if (!this.#options.carries || !network?.mayUse(by)) return 'refused'
     if (to === from || !network.scope.connected().includes(to) || !this.#options.host.isDirect(to)) return 'absent'
-    const own = [...this.#carried.values()].filter(({ group }) => group === by).length
-    const isFull = this.#carried.size >= CARRIED_MAX && this.#leavingFor(id, by) === undefined
-    return isFull || own >= PER_MEMBER_MAX ? 'busy' : undefined
-  }
-
-  /** The stream to end when there is no room: the oldest of the member with the most, in a network that is over its share. */
-  #leavingFor(network: string, by: string): Stream | undefined {
-    return yielding(overShare([...this.#carried.values()], network), by)?.stream
+    const own = [...this.#carried.values()].filter((carried) => carried.by === by).length
+    return this.#carried.size >= CARRIED_MAX || own >= PER_MEMBER_MAX ? 'busy' : undefined
   }
 
   /** As relay: forwards until both ends close. The slot is reserved before the target is contacted. */
   async #join(stream: Stream, prelude: Prelude, { network, from, by, request, say, signal }: Joining): Promise<void> {
-    const leaving = this.#carried.size >= CARRIED_MAX && this.#leavingFor(network, by)
-    if (leaving) {
-      this.#carried.delete(leaving)
-      leaving.abort(new Error('relayed connection evicted to make room for another network'))
-    }
-    this.#carried.set(stream, { stream, group: by, network, activeMs: performance.now() })
+    this.#carried.set(stream, { network, by })
     let other: Stream | undefined
     try {
       // Otherwise an asker that resets its streams would hold slots that no limit of its own counts.

@@ -244,19 +244,6 @@ describe('without a rate', () => {
   })
 })
 
-test('a network gets its share, however many members another has', async () => {
-  const clock = new Clock()
-  const networkOf = (peerId: string) => peerId.split('/')[0]
-  const uploads = new Uploads({ rateBytes: MIB, isMember: () => true, networkOf, now: clock.now, after: clock.after })
-  const club = Array.from({ length: 130 }, (_, nth) => peerOf(uploads, clock, {}, `club/${nth}`))
-  await clock.pass(1_000)
-  expect([uploads.isBusy('club/new'), uploads.isBusy('home/laptop')]).toEqual([true, false])
-  const laptop = peerOf(uploads, clock, {}, 'home/laptop')
-  await clock.pass(10_000)
-  expect(laptop.bytes).toBeGreaterThan(4 * MIB)
-  for (const { leave } of [laptop, ...club]) leave()
-})
-
 test('a member waits for no stranger, however many there are', async () => {
   const { clock, uploads } = uploadsAt(MIB, (peerId) => peerId === 'member')
   const strangers = Array.from({ length: 130 }, () => peerOf(uploads, clock))

@@ -161,7 +161,7 @@ describe('a relay in two networks', () => {
     await a.relays.reach(b.member.peerId, soon())
   })
 
-  it('makes room for one although the other holds all its places', async () => {
+  it('is busy for both once all its places are taken', async () => {
     const { relay, a, b, others } = await inBoth(7, true)
     for (const { clubScope } of others) {
       await clubScope.unhandle(RELAY_PROTOCOL)
@@ -176,8 +176,7 @@ describe('a relay in two networks', () => {
         await frames.read(soon())
       }
     expect(relay.relays.carriedCount).toBe(128)
-    await a.relays.reach(b.member.peerId, soon())
-    expect(relay.relays.carriedCount).toBe(128)
+    expect(await asksToBeCarried(a, relay.member.peerId, b.member.key.publicKey)).toBe('busy')
   })
 })
 
