@@ -95,7 +95,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const downloads = new Downloads()
   const fetching = { streams, downloads, log, onFault }
   const minimumRate = new MinimumRate()
-  const reach = host.reachGroup.bind(host)
+  const reach = host.ensureConnected.bind(host)
   const fetcher = stack.use(
     new Fetcher({ ...fetching, blobs, self, ...(bulk && { bulk }), mayAsk, reach, onLie, guardFile, minimumRate }),
   )

@@ -276,9 +276,9 @@ export class Host implements Streams, AsyncDisposable {
     return connection && siteOf(standingOf(connection, this).group)
   }
 
-  /** Like `groupOf`, but dials the peer if necessary, as `openStream` does. */
-  async reachGroup(peerId: string, signal: AbortSignal): Promise<string> {
-    return siteOf(standingOf(await this.#connect(peerIdFromString(peerId), signal), this).group)
+  /** Dials the peer if necessary, as `openStream` does. */
+  async ensureConnected(peerId: string, signal: AbortSignal): Promise<void> {
+    await this.#connect(peerIdFromString(peerId), signal)
   }
 
   /**

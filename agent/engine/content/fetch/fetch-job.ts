@@ -29,7 +29,6 @@ import type { FetchJobInit } from './job-init.ts'
 import { isSlow } from './laggards.ts'
 import { cancelled, Outcomes } from './outcomes.ts'
 import type { Done, PieceSession } from './piece-sessions.ts'
-import type { RangeSlots } from './range-slots.ts'
 import { type Stated, stateList } from './statements.ts'
 import type { Swarm } from './swarm.ts'
 import { Waiters } from './waiters.ts'
@@ -72,9 +71,7 @@ type Run = {
   gaveBytes: number
   /** When it got its slots. */
   askedMs?: number
-  /** A stranger's address range, once it is connected. */
-  range?: string
-  /** Stops it in favour of a better source or another range, or for a pause. */
+  /** Stops it in favour of a better source, or for a pause. */
   stop: AbortController
   /** Fires when it or the job is stopped. */
   signal: AbortSignal
@@ -487,14 +484,14 @@ export class FetchJob {
     const isStranger = this.#isStranger(peerId)
     held.defer(await (isStranger ? strangers.byPeer : slots).take(peerId, run.signal))
     if (!isStranger) return
-    run.range = await this.#reach(run)
-    held.defer(await takeShare(strangers.streams, run))
+    await this.#reach(run)
+    held.defer(await strangers.streams.take(run.signal))
   }
 
-  /** Only a connection proves a stranger's range. @throws {WireError} `closed` */
-  async #reach({ source, signal }: Run): Promise<string> {
+  /** Connects first, so that unreachable strangers hold none of the shared slots. @throws {WireError} `closed` */
+  async #reach({ source, signal }: Run): Promise<void> {
     try {
-      return await this.#init.reach(source.peerId, withTimeout(this.#init.limits.openMs, signal))
+      await this.#init.reach(source.peerId, withTimeout(this.#init.limits.openMs, signal))
     } catch (cause) {
       signal.throwIfAborted()
       throw new WireError('closed', `it cannot be reached (${reasonOf(cause)})`, { cause })
@@ -565,7 +562,7 @@ export class FetchJob {
     const admit = async (sizeBytes: number) => {
       this.#init.blobs.checkRoom(sizeBytes, this.#fetching)
       if (sizeBytes < LONG_LIST_BYTES_MIN || this.#isTrusted(peerId)) return
-      held.defer(await takeShare(this.#init.strangers.longLists, run))
+      held.defer(await this.#init.strangers.longLists.take(run.signal))
     }
     const answer = await this.#state(session, run, admit).catch((error: unknown) => {
       if (error instanceof WireError && error.code === 'absent') return error
@@ -675,10 +672,6 @@ export class FetchJob {
     this.#changed.resolve()
     this.#changed = Promise.withResolvers()
   }
-}
-
-function takeShare(slots: RangeSlots, { range, source, stop, signal }: Run): Promise<() => void> {
-  return slots.take(range ?? source.peerId, () => stop.abort(PAUSED), signal)
 }
 
 function isLie({ code }: WireError): boolean {

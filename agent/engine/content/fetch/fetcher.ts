@@ -21,7 +21,7 @@ import { PIECE_BYTES, pieceBytes } from '../../../../protocols/pieces/tree.ts'
 import { onAbort } from '../../../base/abort.ts'
 import { AgentError } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
-import { SlotsByPeer } from '../../../base/slots.ts'
+import { Slots, SlotsByPeer } from '../../../base/slots.ts'
 import type { BulkSource } from '../bulk/connections.ts'
 import type { BlobFetcher, BlobSource, Fault, FetchOptions } from '../content.ts'
 import type { BlobDownload, Downloads } from '../downloads.ts'
@@ -40,7 +40,6 @@ import type { Lie } from './lies.ts'
 import { MinimumRate } from './minimum-rate.ts'
 import { cancelled } from './outcomes.ts'
 import { type OpenStreams, PieceSessions } from './piece-sessions.ts'
-import { RangeSlots } from './range-slots.ts'
 import { WholeBlobs } from './whole-blobs.ts'
 
 /** Concurrent streams per peer (below the server's limit) and in total, for the open network and again for closed ones. Each may have 8 MiB in flight. */
@@ -72,8 +71,8 @@ export type FetcherInit = {
   log: Log
   /** Whether a suggested peer may be asked in a network. Defaults to false. */
   mayAsk?: (peerId: string, network: string) => boolean
-  /** Connects to a stranger if necessary, and resolves with its address range. By default, each peer is its own range. */
-  reach?: (peerId: string, signal: AbortSignal) => Promise<string>
+  /** Connects to a stranger if necessary. */
+  reach?: (peerId: string, signal: AbortSignal) => Promise<void>
   /** Held during each fetch that has no `guard` of its own. */
   guardFile?: (digest: Digest, network: string) => Disposable
   onFault?: (fault: Fault) => void
@@ -91,8 +90,8 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
   readonly #strangers = {
     byPeer: new SlotsByPeer(DOWNLOADS_PER_PEER_MAX),
-    streams: new RangeSlots(STRANGERS_DOWNLOADS_MAX),
-    longLists: new RangeSlots(LONG_LISTS_MAX),
+    streams: new Slots(STRANGERS_DOWNLOADS_MAX),
+    longLists: new Slots(LONG_LISTS_MAX),
   }
   readonly #bans: Bans
   readonly #minimumRate: MinimumRate
@@ -318,7 +317,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       whole: this.#whole,
       slots: this.#slots.of(network),
       strangers: this.#strangers,
-      reach: this.#init.reach ?? (async (peerId) => peerId),
+      reach: this.#init.reach ?? (async () => undefined),
       limits: this.#limits,
       mayAsk: (peerId) => mayAsk?.(peerId, network) ?? false,
       shunned: (peerId) => this.#bans.reasonFor(peerId, digest),

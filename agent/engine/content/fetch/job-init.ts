@@ -1,13 +1,12 @@
 /** What the fetcher gives each of its jobs: the terms of one fetch, and the parts that all of them share. */
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import type { Log } from '../../../base/log.ts'
-import type { SlotsByPeer } from '../../../base/slots.ts'
+import type { Slots, SlotsByPeer } from '../../../base/slots.ts'
 import type { FetchOptions } from '../content.ts'
 import type { Blobs } from '../store/blobs.ts'
 import type { Deliveries } from './deliveries.ts'
 import type { Laggards } from './laggards.ts'
 import type { PieceSessions } from './piece-sessions.ts'
-import type { RangeSlots } from './range-slots.ts'
 import type { SignedList } from './statements.ts'
 import type { WholeBlobs } from './whole-blobs.ts'
 
@@ -41,9 +40,9 @@ export type FetchJobInit = {
   whole: WholeBlobs
   slots: SlotsByPeer
   /** Instead of `slots`. One of `longLists` is held while a long piece list is read and judged. */
-  strangers: { byPeer: SlotsByPeer; streams: RangeSlots; longLists: RangeSlots }
-  /** Connects to a stranger if necessary, and resolves with its address range. */
-  reach: (peerId: string, signal: AbortSignal) => Promise<string>
+  strangers: { byPeer: SlotsByPeer; streams: Slots; longLists: Slots }
+  /** Connects to a stranger if necessary. */
+  reach: (peerId: string, signal: AbortSignal) => Promise<void>
   limits: JobLimits
   /** Why the peer is banned for this blob, if it is. */
   shunned: (peerId: string) => string | undefined

@@ -169,7 +169,6 @@ export type NodeOptions = StoreOptions & {
   bulk?: { hostOf?: () => string; offerMs?: number; pieceMs?: number }
   uploads?: Uploads
   /** The address range of a stranger. */
-  reach?: FetcherInit['reach']
   minimumRate?: FetcherInit['minimumRate']
 }
 
@@ -185,7 +184,7 @@ export class ContentNode implements AsyncDisposable {
   readonly faults: Fault[] = []
   readonly lies: Lie[] = []
 
-  private constructor(peer: Peer, store: Store, { limits = {}, bulk, reach, minimumRate }: NodeOptions) {
+  private constructor(peer: Peer, store: Store, { limits = {}, bulk, minimumRate }: NodeOptions) {
     this.peer = peer
     this.store = store
     const hostOf = bulk?.hostOf ?? (() => '127.0.0.1')
@@ -202,7 +201,6 @@ export class ContentNode implements AsyncDisposable {
       streams: peer.streams,
       self: peer.peerId,
       ...(this.bulk && { bulk: this.bulk }),
-      ...(reach && { reach }),
       ...(minimumRate && { minimumRate }),
       downloads: this.downloads,
       mayAsk: () => true,

@@ -219,23 +219,6 @@ test('strangers that hold all of their streams do not keep a publisher waiting',
   await Promise.all(held)
 })
 
-test('a range that holds all of the strangers’ streams gives one up for another range, and is asked again', async () => {
-  const go = Promise.withResolvers<void>()
-  const blobs = Array.from({ length: 48 }, (_, nth) => pattern(nth + 1))
-  const holderOf = (digest: Uint8Array) => liar(blobs.find((one) => digestOf(one).digest === hexOf(digest)) ?? SMALL)
-  const hashes = vi.fn<PieceHolder['hashes']>((...request) =>
-    go.promise.then(() => holderOf(request[0]).hashes(...request)),
-  )
-  const get: PieceHolder['get'] = (...request) => holderOf(request[0]).get(...request)
-  const slow = await Promise.all(Array.from({ length: 4 }, () => peer({ ...liar(SMALL), hashes, get })))
-  const { fetch } = await fetching(600_000, { reach: async (peerId) => (slow.includes(peerId) ? 'crowd' : 'other') })
-  const held = blobs.map((bytes, nth) => fetch(bytes, [slow[nth % 4] as string]))
-  await until(() => hashes.mock.calls.length >= 36)
-  await fetch(LARGE, [await peer(liar(LARGE))])
-  go.resolve()
-  await Promise.all(held)
-})
-
 test.each(['signal', 'terms'])(
   'the slow read of a user without rights, by its %s, gives way to one with rights',
   async (by) => {

@@ -52,13 +52,3 @@ test('two long lists are read at once, and the next when one ends', async () => 
   first.abort()
   await until(() => asked.further === 3)
 })
-
-test('a range that is sending both long lists gives way to another', async () => {
-  const [here, first, second] = await Promise.all([node(), boaster(), boaster()])
-  vi.spyOn(here.store.blobs, 'checkRoom').mockReturnValue()
-  for (let nth = 0; nth < 4; nth++) here.fetcher.fetch(decoy(nth), first.options).catch(() => undefined)
-  await until(() => first.asked.further === 2)
-  here.fetcher.fetch(decoy(4), second.options).catch(() => undefined)
-  await until(() => second.asked.further === 1)
-  expect(first.asked.further).toBe(2)
-})
