@@ -2,11 +2,12 @@
  * Name lookups that others can cause. The system's resolver cannot be cancelled, and the whole process has two threads for it. Abandoned requests,
  * or names in a silent zone, could fill both for minutes. So requests for one host share a lookup, and those that wait do so here.
  */
+
 import { ADDRCONFIG, type LookupAddress, lookup } from 'node:dns'
 import { isIP, type LookupFunction } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { callbackify, promisify } from 'node:util'
-import { setLatest } from '../../protocols/latest.ts'
+import { BoundedMap } from '../../protocols/bounded-map.ts'
 import { untilAborted } from './abort.ts'
 
 /** A lookup that takes longer no longer holds up hosts that were found before. */
@@ -38,7 +39,7 @@ export function addressesOf(host: string): Promise<Addresses> {
 /** For hosts that somebody else names. They get one lookup at a time, and an abandoned one never starts. */
 export class LookupQueue {
   #current: { host: string; over: Promise<unknown>; stuck: Promise<unknown> } | undefined
-  readonly #known = new Map<string, Addresses>()
+  readonly #known = new BoundedMap<string, Addresses>(KNOWN_MAX)
 
   async addressesOf(host: string, signal: AbortSignal): Promise<Addresses> {
     if (isIP(host) !== 0) return await addressesOf(host)
@@ -55,7 +56,7 @@ export class LookupQueue {
 
   async #note(host: string, answer: Promise<Addresses>): Promise<void> {
     const found = await answer.catch(() => undefined)
-    if (found) setLatest(this.#known, host, found, KNOWN_MAX)
+    if (found) this.#known.set(host, found)
     this.#current = undefined
   }
 }

@@ -6,10 +6,10 @@
  */
 
 import { hash } from 'node:crypto'
+import { BoundedMap } from '../bounded-map.ts'
 import { WireError } from '../error.ts'
 import { firstIndex } from '../first-index.ts'
 import { fromHex, hexOf } from '../hex.ts'
-import { setLatest } from '../latest.ts'
 import { Arrivals } from './arrivals.ts'
 import {
   type Chain,
@@ -156,11 +156,11 @@ export class Revocations {
   readonly #bySigner = new Map<string, Map<string, Revocation>>()
   readonly #arrivals = new Arrivals()
   /** By peer, the root's revocation that voids the last void one that it cited. The latest peer is last. */
-  readonly #needed = new Map<string, Undoing>()
+  readonly #needed = new BoundedMap<string, Undoing>(CITERS_MAX)
   /** By peer, the last revocation that it cited although its signer has been revoked by another delegate. The latest peer is last. */
-  readonly #misled = new Map<string, { cited: Signed; citedMs: number }>()
+  readonly #misled = new BoundedMap<string, { cited: Signed; citedMs: number }>(CITERS_MAX)
   /** By peer, the delegate whose statement it was last refused for. */
-  readonly #refusedBy = new Map<string, Uint8Array>()
+  readonly #refusedBy = new BoundedMap<string, Uint8Array>(CITERS_MAX)
   /** The root's latest, newest first. */
   #latestEndings: Revocation[] = []
   #reprieves = 0
@@ -277,7 +277,7 @@ export class Revocations {
     if (undoing === undefined) return false
     const name = hexOf(peer)
     if (this.#needed.get(name)?.bytes !== undoing.bytes) this.#reprieves++
-    setLatest(this.#needed, name, { bytes: undoing.bytes, citedMs: performance.now() }, CITERS_MAX)
+    this.#needed.set(name, { bytes: undoing.bytes, citedMs: performance.now() })
     return true
   }
 
@@ -289,7 +289,7 @@ export class Revocations {
     const { issuer, issued, id } = cited.statement
     const signer = { issuer: Uint8Array.from(issuer), issued, delegated: cited.delegation.issued }
     const copy = signedOf(signer, Uint8Array.from(id))
-    setLatest(this.#misled, hexOf(peer), { cited: copy, citedMs: performance.now() }, CITERS_MAX)
+    this.#misled.set(hexOf(peer), { cited: copy, citedMs: performance.now() })
     return true
   }
 
@@ -304,7 +304,7 @@ export class Revocations {
   noteRefusal(end: Revocation, peer: Uint8Array): void {
     if (end.delegation === undefined) return
     if (!this.#refusedBy.has(hexOf(peer)) && this.#isKept(end)) this.#reprieves++
-    setLatest(this.#refusedBy, hexOf(peer), end.statement.issuer, CITERS_MAX)
+    this.#refusedBy.set(hexOf(peer), end.statement.issuer)
   }
 
   /** The root's revocations that this peer may lack. It refuses members, so a hello must carry them. What other peers cite cannot crowd it out. */
@@ -461,11 +461,17 @@ export class Revocations {
     if (cached === undefined || now < cached.from || now >= cached.until) {
       const stated = this.effectiveFor(key)
       const ends = stated.flatMap(({ delegation }) => delegation?.notAfter ?? [])
-      cached = { stated, byName: new Map(), byFit: new Map(), from: now, ...labelPeriod(ends, now) }
+      cached = {
+        stated,
+        byName: new BoundedMap(MERGED_NAMES_MAX),
+        byFit: new BoundedMap(MERGED_NAMES_MAX),
+        from: now,
+        ...labelPeriod(ends, now),
+      }
       this.#labels.set(hex, cached)
     }
     const merged = cached.byName.get(name) ?? this.#mergeFor(cached, name)
-    setLatest(cached.byName, name, merged, MERGED_NAMES_MAX)
+    cached.byName.set(name, merged)
     return merged(certified, countMax)
   }
 
@@ -485,7 +491,7 @@ export class Revocations {
     ]
     const fit = cached.limits.map((names) => Number(names.some(fits))).join('')
     const merged = cached.byFit.get(fit) ?? this.#merge(cached, fits)
-    setLatest(cached.byFit, fit, merged, MERGED_NAMES_MAX)
+    cached.byFit.set(fit, merged)
     return merged
   }
 

@@ -11,7 +11,9 @@
  * or whose content this node has fetched, are never evicted. Known ones may also keep more (publisher-limits.ts). A record that was just issued gets in once whatever its
  * rank, and the latest such publishers are not evicted, so a flood does not keep out those that come after it. Eviction is decided at once, and carried out row by row (`nextEvicted`).
  */
+
 import { createHash, randomBytes } from 'node:crypto'
+import { BoundedMap } from '../../../protocols/bounded-map.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { MEMBER_KIND, MEMBER_NAME } from '../../../protocols/records/member.ts'
 import { PRESENCE_KIND, PRESENCE_NAME } from '../../../protocols/records/presence.ts'
@@ -23,7 +25,6 @@ import {
   PUBLISHER_SIZE_BYTES_MAX,
   type SignedRecord,
 } from '../../../protocols/records/record.ts'
-import { Recent } from '../../base/recent.ts'
 import { peerIdOf } from '../credentials/keys/peer-id.ts'
 import { costOf, ROW_COST } from './cost.ts'
 import { Evicted, type Version } from './evicted.ts'
@@ -86,7 +87,7 @@ export class Bounds {
   /** Publishers that may have more than their share. */
   readonly #overShare = new Map<string, Uint8Array>()
   readonly #limits: PublisherLimits
-  readonly #active = new Recent<string, true>(ACTIVE_MAX, () => 1)
+  readonly #active = new BoundedMap<string, true>(ACTIVE_MAX)
   readonly #evicted = new Evicted()
 
   constructor(
@@ -174,7 +175,7 @@ export class Bounds {
   stored(record: Version & { issued: number }, now: number): Uint8Array[] {
     if (this.#isClosed) return []
     const { publisher } = record
-    if (this.#isFresh(record, now)) this.#active.use(hexOf(publisher), true)
+    if (this.#isFresh(record, now)) this.#active.set(hexOf(publisher), true)
     this.#leaving.delete(hexOf(publisher))
     if (this.#tables.totalCost('general') < TOTAL_COST_MAX.general / 4) this.#limits.reset()
     if (this.#exceedsShare(publisher)) this.#overShare.set(hexOf(publisher), Uint8Array.from(publisher))

@@ -2,7 +2,7 @@
  * In-memory state per peer: gossip rate, protocol violations, whether it accepts offers, and how its syncs went; and clock
  * offsets per voter. Bounded: the least recently seen peers are forgotten first.
  */
-import { setLatest } from '../../../protocols/latest.ts'
+import { BoundedMap } from '../../../protocols/bounded-map.ts'
 
 /** Rate and burst of gossiped records per peer. Any excess has to wait for a sync. */
 const GOSSIP_PER_SECOND = 50
@@ -30,9 +30,9 @@ type Peer = {
 
 export class PeerLimits {
   readonly #now: () => number
-  readonly #peers = new Map<string, Peer>()
+  readonly #peers = new BoundedMap<string, Peer>(PEERS_MAX)
   /** Kept apart from the peers, so that made-up keys cannot displace votes. */
-  readonly #clocks = new Map<string, { offsetMs: number; at: number }>()
+  readonly #clocks = new BoundedMap<string, { offsetMs: number; at: number }>(PEERS_MAX)
 
   constructor(now: () => number) {
     this.#now = now
@@ -82,7 +82,7 @@ export class PeerLimits {
 
   /** Replaces the voter's earlier vote. */
   noteClock(voter: string, offsetMs: number): void {
-    setLatest(this.#clocks, voter, { offsetMs, at: this.#now() }, PEERS_MAX)
+    this.#clocks.set(voter, { offsetMs, at: this.#now() })
   }
 
   /** Median of the recent votes. */
@@ -106,7 +106,7 @@ export class PeerLimits {
       deafUntil: 0,
       syncs: 0,
     }
-    setLatest(this.#peers, peerId, peer, PEERS_MAX)
+    this.#peers.set(peerId, peer)
     return peer
   }
 }

@@ -8,9 +8,9 @@
  */
 
 import { randomInt } from 'node:crypto'
+import { BoundedMap } from '../../../protocols/bounded-map.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { hexOf } from '../../../protocols/hex.ts'
-import { setLatest } from '../../../protocols/latest.ts'
 import {
   ASKED_MAX,
   BUCKETS,
@@ -130,14 +130,14 @@ type Priorities = Record<'own' | 'peer' | 'known' | 'neighbours' | 'others', Uin
 /** Ids of records that were fetched and refused. A refusal ends early if its publisher becomes favoured, since any peer can send a record while there is no room for it. */
 export class RefusedIds {
   /** `stranger` is the publisher, unless it was favoured. */
-  readonly #all = new Map<string, { untilMs: number; stranger: Uint8Array | undefined }>()
+  readonly #all = new BoundedMap<string, { untilMs: number; stranger: Uint8Array | undefined }>(REFUSED_MAX)
   /** Incremented by `forget`. */
   epoch = 0
 
   add({ id, publisher }: Pick<SignedRecord, 'id' | 'publisher'>, store: SyncStore): void {
     // A copy, or it would keep the whole record in memory.
     const stranger = store.isFavoured(publisher) ? undefined : Uint8Array.from(publisher)
-    setLatest(this.#all, hexOf(id), { untilMs: store.now() + REFUSED_MS, stranger }, REFUSED_MAX)
+    this.#all.set(hexOf(id), { untilMs: store.now() + REFUSED_MS, stranger })
   }
 
   /** Call when a stranger may have become a member. */

@@ -8,9 +8,9 @@
 
 import type { Stream } from '@libp2p/interface'
 import { peerIdFromString } from '@libp2p/peer-id'
+import { BoundedMap } from '../../../protocols/bounded-map.ts'
 import { WireError } from '../../../protocols/error.ts'
 import type { Frames } from '../../../protocols/frame.ts'
-import { setLatest } from '../../../protocols/latest.ts'
 import { type Chain, isOutOfTime, type Refusal } from '../../../protocols/membership/certificate.ts'
 import {
   answerRenewal,
@@ -89,7 +89,7 @@ export class Renewal implements AsyncDisposable {
   readonly #work = new Set<Promise<void>>()
   readonly #unlisten: (() => void)[] = []
   /** Recent request times by peer id. */
-  readonly #answers = new Map<string, number[]>()
+  readonly #answers = new BoundedMap<string, number[]>(COUNTED_MAX)
   #timer: NodeJS.Timeout | undefined
   /** A pending retry, triggered by a member connecting. */
   #soon: NodeJS.Timeout | undefined
@@ -327,7 +327,7 @@ export class Renewal implements AsyncDisposable {
     const now = performance.now()
     const recent = (this.#answers.get(peerId) ?? []).filter((at) => now - at < ANSWERS_MS)
     const isAnswered = recent.length < ANSWERS_MAX
-    setLatest(this.#answers, peerId, isAnswered ? [...recent, now] : recent, COUNTED_MAX)
+    this.#answers.set(peerId, isAnswered ? [...recent, now] : recent)
     return isAnswered
   }
 

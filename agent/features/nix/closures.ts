@@ -17,11 +17,11 @@ import {
   MANIFEST_BYTES_MAX,
   type NixArtifactBody,
 } from '../../../protocols/artifact/artifact.ts'
+import { BoundedMap } from '../../../protocols/bounded-map.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { untilAborted, withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
-import { Recent } from '../../base/recent.ts'
 import { Slots } from '../../base/slots.ts'
 import type { BlobFetcher, BlobHolder, Sources } from '../../engine/content/content.ts'
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
@@ -121,7 +121,9 @@ export class Closures implements AsyncDisposable {
   readonly #now: () => number
   readonly #stopping = new AbortController()
   /** By `keyOf`. */
-  readonly #loaded = new Sides(() => new Recent<string, PublishedClosure>(LOADED_BYTES_MAX, (one) => one.memoryBytes))
+  readonly #loaded = new Sides(
+    () => new BoundedMap<string, PublishedClosure>(LOADED_BYTES_MAX, (one) => one.memoryBytes),
+  )
   readonly #budgets = {
     open: new CpuBudget(SHARE.open),
     known: new CpuBudget(SHARE.known),
@@ -143,7 +145,7 @@ export class Closures implements AsyncDisposable {
     const key = keyOf(body)
     const side = [this.#loaded.closed, this.#loaded.open].find((one) => one.get(key))
     const closure = side?.get(key)
-    if (closure) side?.use(key, closure)
+    if (closure) side?.set(key, closure)
     return closure
   }
 
@@ -206,7 +208,7 @@ export class Closures implements AsyncDisposable {
     loading.then(
       (closure) => {
         pending.delete(key)
-        this.#loaded.of(network).use(keyOf(wanted.body), closure)
+        this.#loaded.of(network).set(keyOf(wanted.body), closure)
       },
       (error: unknown) => {
         // The same bytes would be malformed again.

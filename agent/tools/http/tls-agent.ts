@@ -1,9 +1,11 @@
 /** Opens HTTPS connections to external servers for Node's HTTP client, directly or through a proxy's tunnel. */
+
 import { once } from 'node:events'
 import type { IncomingMessage } from 'node:http'
 import type { Agent, AgentOptions } from 'node:https'
 import { isIPv6, type Socket } from 'node:net'
 import type { TLSSocket } from 'node:tls'
+import { callbackify } from 'node:util'
 import { onAbort } from '../../base/abort.ts'
 import type { DialOptions } from '../../base/lookups.ts'
 import type { HttpProxy } from './proxies.ts'
@@ -21,9 +23,8 @@ export function tlsAgent(options?: AgentOptions): Agent {
     createConnection(target: Target, done: (error: Error | null, socket?: TLSSocket) => void) {
       trustSystemAuthorities()
       if (target.proxy === undefined) return connectTls(target)
-      openTunnel(target.proxy, target)
-        .then((tunnel) => connectTls(target, tunnel))
-        .then((socket) => done(null, socket), done)
+      const { proxy } = target
+      callbackify(async () => connectTls(target, await openTunnel(proxy, target)))(done)
       return undefined
     },
   })

@@ -8,7 +8,7 @@ afterEach(() => void vi.useRealTimers())
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms))
 
 /** Notes when each round starts. */
-function timed(work = () => {}) {
+function timed(work: (signal: AbortSignal, nth: number) => unknown = () => {}) {
   const [starts, zero] = [[], performance.now()]
   const round = (signal) => {
     starts.push(performance.now() - zero)

@@ -19,7 +19,7 @@ function namesIn(part, path = '') {
 it('keeps its endpoints, their rights, and the fields of their requests and replies', async () => {
   await using agent = await RealAgent.start({ name: 'one' })
   const { paths } = await agent.client.get('openapi.json')
-  const list = (part) => [...new Set(namesIn(part))].sort().join(' ')
+  const list = (part) => [...new Set<string>(namesIn(part))].sort().join(' ')
   const operations = Object.entries(paths).flatMap(([path, methods]) =>
     Object.entries(methods).map(([method, { security, responses, ...request }]) =>
       [

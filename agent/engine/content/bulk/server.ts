@@ -12,6 +12,7 @@ import { once } from 'node:events'
 import { createServer, type Server, type Socket } from 'node:net'
 import type { TLSSocket, Server as TlsServer } from 'node:tls'
 import type { Stream } from '@libp2p/interface'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { WireError } from '../../../../protocols/error.ts'
 import { Frames } from '../../../../protocols/frame.ts'
 import { hexOf } from '../../../../protocols/hex.ts'
@@ -27,7 +28,6 @@ import {
   type LaneRequest,
   OFFER_MS_MAX,
 } from '../../../../protocols/lane/lane.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { socketBelow } from '../../../base/node-internals.ts'
@@ -130,7 +130,7 @@ export class BulkServer implements AsyncDisposable {
   readonly #handshakes = new Map<Socket, Holder & { socket: Socket; isExpected: boolean }>()
   readonly #wasteful = new Set<string>()
   /** By address range, until when. */
-  readonly #noisy = new Map<string, number>()
+  readonly #noisy = new BoundedMap<string, number>(NOISY.max)
   readonly #stopping = new AbortController()
   readonly #serving = new Set<Promise<void>>()
   #tls: TlsServer | undefined
@@ -348,7 +348,7 @@ export class BulkServer implements AsyncDisposable {
       const hasFailed = this.#handshakes.delete(socket)
       // It has proven no key, so it may be the member's neighbour.
       if (hasFailed && isExpected && socket.bytesRead > HELLO_BYTES_MAX)
-        setLatest(this.#noisy, group, performance.now() + NOISY.forMs, NOISY.max)
+        this.#noisy.set(group, performance.now() + NOISY.forMs)
     })
     if (isExpected) {
       offer.expected = undefined

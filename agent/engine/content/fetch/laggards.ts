@@ -1,5 +1,5 @@
 /** Peers that have recently held up a blob, and are asked after the others for the next ones. The open network has its own tables. */
-import { setLatest } from '../../../../protocols/latest.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { Sides } from '../sides.ts'
 
 /** A peer that timed out, was unreachable or slow to fail, or was of no use in the open network, is asked last for this long, unless it responds in the meantime. */
@@ -13,8 +13,8 @@ const PEERS_MAX = 10_000
 
 export class Laggards {
   /** When each peer's last timeout is forgotten, and its last one with a large blob. */
-  readonly #silent = new Sides(() => new Map<string, { any: number; large: number }>())
-  readonly #slowMs = new Map<string, number>()
+  readonly #silent = new Sides(() => new BoundedMap<string, { any: number; large: number }>(PEERS_MAX))
+  readonly #slowMs = new BoundedMap<string, number>(PEERS_MAX)
   readonly #now: () => number
 
   constructor(now = Date.now) {
@@ -28,7 +28,7 @@ export class Laggards {
   noteSilence(peerId: string, network: string, isLarge: boolean): void {
     const silent = this.#silent.of(network)
     const untilMs = this.#now() + SILENT_MS
-    setLatest(silent, peerId, { any: untilMs, large: isLarge ? untilMs : (silent.get(peerId)?.large ?? 0) }, PEERS_MAX)
+    silent.set(peerId, { any: untilMs, large: isLarge ? untilMs : (silent.get(peerId)?.large ?? 0) })
   }
 
   noteAnswer(peerId: string, network: string): void {
@@ -47,7 +47,7 @@ export class Laggards {
   }
 
   noteSlow(peerId: string): void {
-    setLatest(this.#slowMs, peerId, this.#now(), PEERS_MAX)
+    this.#slowMs.set(peerId, this.#now())
   }
 }
 

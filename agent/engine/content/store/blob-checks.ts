@@ -2,12 +2,13 @@
  * Finds stored blobs that have changed on the disk, before a local reader gets them, so that they are fetched again instead. Peers need no such
  * check: they verify each piece, and report a bad one.
  */
+
 import { createHash } from 'node:crypto'
 import { statSync } from 'node:fs'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { untilAborted } from '../../../base/abort.ts'
-import { Recent } from '../../../base/recent.ts'
 import { BlobFile } from './blob-file.ts'
 
 /** A failing disk changes no timestamp, so a verdict lasts only this long. That spares repeated reads, and the one that follows a download. */
@@ -19,7 +20,7 @@ type Init = { pathOf: (digest: Digest) => string; onLost: (digest: Digest, reaso
 
 export class BlobChecks implements Disposable {
   readonly #init: Init
-  readonly #trusted = new Recent<Digest, { stamp: string | undefined; atMs: number }>(TRUSTED.blobsMax, () => 1)
+  readonly #trusted = new BoundedMap<Digest, { stamp: string | undefined; atMs: number }>(TRUSTED.blobsMax)
   readonly #running = new Map<Digest, Promise<void>>()
   readonly #stopping = new AbortController()
 
@@ -33,7 +34,7 @@ export class BlobChecks implements Disposable {
 
   /** Call when the file has just been verified. */
   trust(digest: Digest): void {
-    this.#trusted.use(digest, { stamp: this.#stampOf(digest), atMs: this.#init.now() })
+    this.#trusted.set(digest, { stamp: this.#stampOf(digest), atMs: this.#init.now() })
   }
 
   /** Reports a bad blob as lost. With the signal of a `request`, the wait is limited. */

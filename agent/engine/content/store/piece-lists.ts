@@ -2,10 +2,11 @@
  * A bounded cache of piece lists in the state database. A list is computed while its blob is written or fetched, or on
  * a peer's first request. Reading also verifies the digest, so a list never describes corrupt data.
  */
+
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { fromHex } from '../../../../protocols/hex.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
 import {
   HASH_BYTES,
   merkleRoot,
@@ -42,7 +43,7 @@ export class PieceLists {
   readonly #sql
   /** A stranger's read waits for its turns, so members do not share it. */
   readonly #reading = new Sides(() => new Map<Digest, Promise<Pieces>>())
-  readonly #roots = new Map<Digest, Promise<Uint8Array>>()
+  readonly #roots = new BoundedMap<Digest, Promise<Uint8Array>>(LISTS_BYTES_MAX / SHORT_LIST_BYTES)
   readonly #slots = new Sides(() => new Slots(READING_MAX))
   readonly #bytesMax: number
   #bytes: number
@@ -74,7 +75,7 @@ export class PieceLists {
   async withRoot(digest: Digest, { sizeBytes, hashes }: Pieces): Promise<PieceList> {
     if (hashes.byteLength <= SHORT_LIST_BYTES) return listOf(sizeBytes, hashes)
     const root = this.#roots.get(digest) ?? merkleRootInTurns(hashes, () => nextTurn())
-    setLatest(this.#roots, digest, root, LISTS_BYTES_MAX / SHORT_LIST_BYTES)
+    this.#roots.set(digest, root)
     return { sizeBytes, hashes, root: await root }
   }
 

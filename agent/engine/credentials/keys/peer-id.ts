@@ -1,11 +1,12 @@
 /** Converts between raw 32-byte keys (wire format, database) and peer ids (12D3Koo..., for users and libp2p). */
+
 import { publicKeyFromRaw } from '@libp2p/crypto/keys'
 import { peerIdFromPublicKey, peerIdFromString } from '@libp2p/peer-id'
-import { setLatest } from '../../../../protocols/latest.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 
 /** Decoding takes far longer than the lookups that need it. This is as many as a network can have members. */
 const DECODED_MAX = 10_000
-const decoded = new Map<string, Uint8Array>()
+const decoded = new BoundedMap<string, Uint8Array>(DECODED_MAX)
 
 export function peerIdOf(publisher: Uint8Array): string {
   const key = publicKeyFromRaw(publisher)
@@ -29,7 +30,7 @@ export function publisherOf(peerId: string): Uint8Array | undefined {
     const id = peerIdFromString(peerId)
     if (id.type !== 'Ed25519' || id.toString() !== peerId) return undefined
     // Both are copies: the argument may be a slice of a large text.
-    setLatest(decoded, id.toString(), Uint8Array.from(id.publicKey.raw), DECODED_MAX)
+    decoded.set(id.toString(), Uint8Array.from(id.publicKey.raw))
     return id.publicKey.raw
   } catch {
     return undefined

@@ -5,7 +5,7 @@
  * Known gap: a stranger that forwards the encrypted bytes between two members gets its own range listed until
  * the next restart.
  */
-import { setLatest } from '../../../../protocols/latest.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import type { Gate } from './gate.ts'
 
 const RANGES_MAX = 1_024
@@ -20,21 +20,21 @@ const RANGES_PER_MEMBER_MAX = 8
 export class MemberAddresses {
   readonly #gate: Pick<Gate, 'revocationTest'>
   /** By range and then by peer id, the latest last: whether that member has been revoked. */
-  readonly #ranges = new Map<string, Map<string, () => boolean>>()
+  readonly #ranges = new BoundedMap<string, Map<string, () => boolean>>(RANGES_MAX)
 
   constructor(gate: Pick<Gate, 'revocationTest'>) {
     this.#gate = gate
   }
 
   note(range: string, peerId: string): void {
-    const members = this.#ranges.get(range) ?? new Map<string, () => boolean>()
-    setLatest(members, peerId, this.#gate.revocationTest(peerId), MEMBERS_MAX)
+    const members = this.#ranges.get(range) ?? new BoundedMap<string, () => boolean>(MEMBERS_MAX)
+    members.set(peerId, this.#gate.revocationTest(peerId))
     const own = this.#ranges.entries().filter(([one, users]) => one !== range && users.has(peerId))
     for (const [one, users] of own.toArray().slice(0, 1 - RANGES_PER_MEMBER_MAX)) {
       users.delete(peerId)
       if (users.size === 0) this.#ranges.delete(one)
     }
-    setLatest(this.#ranges, range, members, RANGES_MAX)
+    this.#ranges.set(range, members)
   }
 
   has(range: string): boolean {

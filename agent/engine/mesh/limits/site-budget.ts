@@ -3,8 +3,8 @@
  * leaves room for a newcomer, unless it comes from more sites than are remembered. Local users have that many, so they have a budget of their own.
  * Only the first few requests of an address (IPv6: a /56) count against its neighbours in the site.
  */
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 
-import { setLatest } from '../../../../protocols/latest.ts'
 import { type Rate, TokenBucket } from '../../../base/token-bucket.ts'
 import { isLocalRange, rangeOf, siteOf, tenantOf } from '../addresses.ts'
 
@@ -38,11 +38,11 @@ export function siteBudget(rate: Rate, now = () => performance.now()): (host: st
 
 /** Returns a function that adds to a key's count, and tells what it was before. */
 function fadingCount(): (key: string, more: number, nowMs: number) => number {
-  const asked = new Map<string, { count: number; atMs: number }>()
+  const asked = new BoundedMap<string, { count: number; atMs: number }>(SITES_MAX)
   return (key, more, nowMs) => {
     const last = asked.get(key)
     const count = last === undefined ? 0 : last.count / 2 ** ((nowMs - last.atMs) / HALF_LIFE_MS)
-    setLatest(asked, key, { count: count + more, atMs: nowMs }, SITES_MAX)
+    asked.set(key, { count: count + more, atMs: nowMs })
     return count
   }
 }

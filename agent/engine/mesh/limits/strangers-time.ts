@@ -10,10 +10,11 @@
  * Known gap: accepting TCP connections, sending queued output and QUIC's native threads are outside the budget, and a
  * turn is never interrupted.
  */
+
 import type { Connection, Stream } from '@libp2p/interface'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { WireError } from '../../../../protocols/error.ts'
 import { paceFrames } from '../../../../protocols/frame.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
 import { cpuMs, TimeSlice } from '../../../base/slices.ts'
 import { siteOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
@@ -248,12 +249,12 @@ export class StrangersTime {
 
 /** Start-time fair queuing: the time that each range has had. An idle range saves up nothing. */
 class UsedTime {
-  readonly #usedMs = new Map<string, number>()
+  readonly #usedMs = new BoundedMap<string, number>(RANGES_KEPT_MAX)
   /** What the range served last had before its turn. */
   #levelMs = 0
 
   add(range: string, costMs: number): void {
-    setLatest(this.#usedMs, range, this.#of(range) + costMs, RANGES_KEPT_MAX)
+    this.#usedMs.set(range, this.#of(range) + costMs)
   }
 
   /** Removes and returns the first entry among the ranges that have had the least. */

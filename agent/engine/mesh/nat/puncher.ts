@@ -6,7 +6,7 @@
  */
 
 import type { Stream } from '@libp2p/interface'
-import { setLatest } from '../../../../protocols/latest.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { PUNCH_PROTOCOL, type PunchRefusal } from '../../../../protocols/punch/punch.ts'
 import { withTimeout } from '../../../base/abort.ts'
 import { reasonOf } from '../../../base/error.ts'
@@ -51,7 +51,7 @@ export class Puncher implements AsyncDisposable {
   readonly #options: PuncherOptions
   readonly #now: () => number
   readonly #scopes = new Set<Streams>()
-  readonly #known = new Map<string, Known>()
+  readonly #known = new BoundedMap<string, Known>(PEERS_MAX)
   /** Attempts in progress, by peer id. */
   readonly #trying = new Map<string, Promise<void>>()
   readonly #stopping = new AbortController()
@@ -166,7 +166,7 @@ export class Puncher implements AsyncDisposable {
     let known = this.#known.get(peerId)
     if (known === undefined) {
       known = { dueMs: nowMs + FIRST_MS, failures: 0, askedMs: Number.NEGATIVE_INFINITY, punchedMs: undefined }
-      setLatest(this.#known, peerId, known, PEERS_MAX)
+      this.#known.set(peerId, known)
     }
     return known
   }

@@ -11,8 +11,8 @@
  * Known gap: a site is folded into 32 bits, so an attacker with millions of IPv6 /48s may find one that passes for a
  * member's.
  */
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 
-import { setLatest } from '../../../../protocols/latest.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { every } from '../../../base/loop.ts'
@@ -80,7 +80,7 @@ const LOAD_KEY: Instruction[] = [
 
 export class QuicFilter implements Disposable {
   readonly #log: Log
-  readonly #budgets = new Map<string, CpuBudget>()
+  readonly #budgets = new BoundedMap<string, CpuBudget>(SITES_MAX)
   /** By site, oldest first, with the timer that ends the block. */
   readonly #blocked = new Map<string, NodeJS.Timeout>()
   readonly #ports: number[] = []
@@ -105,7 +105,7 @@ export class QuicFilter implements Disposable {
     this.#budgets.delete(site)
     budget.charge(packedFrames * FRAME_CPU_MS)
     if (budget.waitMs === 0) {
-      setLatest(this.#budgets, site, budget, SITES_MAX)
+      this.#budgets.set(site, budget)
       return true
     }
     this.#log.info({ host, forMs: BLOCK_MS }, 'quic.range_blocked')

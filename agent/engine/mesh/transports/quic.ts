@@ -25,7 +25,7 @@ import {
   type Upgrader,
 } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
-import { setLatest } from '../../../../protocols/latest.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import type { Place } from '../../../../protocols/reflect/reflect.ts'
 import { untilAborted } from '../../../base/abort.ts'
 import { reasonOf } from '../../../base/error.ts'
@@ -90,7 +90,7 @@ export class Quic implements AsyncDisposable {
   /** Hole-punched connections, whose addresses cannot be reused. */
   readonly #punched = new WeakSet<MultiaddrConnection>()
   /** Where members' QUIC connections came from, including those that were refused as duplicates. */
-  readonly #from = new Map<string, { place: Place; ms: number }>()
+  readonly #from = new BoundedMap<string, { place: Place; ms: number }>(FROM_MAX)
   readonly #dialled = new DrainingConnections()
   readonly #accepted = new DrainingConnections(() => this.#restrict())
   readonly #unread = new DrainingInput(() => this.#restrict())
@@ -322,7 +322,7 @@ export class Quic implements AsyncDisposable {
   #note({ remotePeer, remoteAddr }: QuicConnection): void {
     const peerId = remotePeer.toString()
     if (!this.#init.gate.isMember(peerId)) return
-    setLatest(this.#from, peerId, { place: endpointOf(remoteAddr), ms: performance.now() }, FROM_MAX)
+    this.#from.set(peerId, { place: endpointOf(remoteAddr), ms: performance.now() })
   }
 
   get #libp2p(): Components {

@@ -1,9 +1,10 @@
 /** Holds the blocks of folders that are served in place. They are read from their sources on demand and never stored. */
+
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { PIECE_BYTES } from '../../../../protocols/pieces/tree.ts'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
 import { AgentError } from '../../../base/error.ts'
-import { Recent } from '../../../base/recent.ts'
 import type { BlobHolder, BlobSource } from '../../../engine/content/content.ts'
 import { Sides } from '../../../engine/content/sides.ts'
 import type { Source } from './source.ts'
@@ -16,7 +17,9 @@ const CACHED_BYTES_MAX = 64 * 1024 * 1024
 export class InPlace implements BlobHolder {
   /** The sizes of the blocks that each source serves, and the id of the network in which it does. */
   readonly served = new Map<Source, { network: string; name: string; sizes: ReadonlyMap<Digest, number> }>()
-  readonly #caches = new Sides(() => new Recent<Digest, Uint8Array>(CACHED_BYTES_MAX, ({ byteLength }) => byteLength));
+  readonly #caches = new Sides(
+    () => new BoundedMap<Digest, Uint8Array>(CACHED_BYTES_MAX, ({ byteLength }) => byteLength),
+  );
 
   *networksOf(digest: Digest): Iterable<string> {
     for (const { network, sizes } of this.served.values()) if (sizes.has(digest)) yield network
@@ -46,7 +49,7 @@ export class InPlace implements BlobHolder {
         for (let at = offset; at < end; at += PIECE_BYTES) yield await copy(at, Math.min(end, at + PIECE_BYTES))
       },
       close: async () => {
-        for (const cache of this.#caches.both) cache.forget(digest)
+        for (const cache of this.#caches.both) cache.delete(digest)
       },
     }
   }
@@ -59,7 +62,7 @@ export class InPlace implements BlobHolder {
         cache.get(digest) ??
         (await untilAborted(source.read(digest), withTimeout(ANSWER_MS_MAX)).catch(() => undefined))
       if (bytes === undefined) continue
-      cache.use(digest, bytes)
+      cache.set(digest, bytes)
       return bytes
     }
     return undefined

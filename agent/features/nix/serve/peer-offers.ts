@@ -13,8 +13,8 @@
 
 import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
 import type { NixArtifactBody } from '../../../../protocols/artifact/artifact.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { WireError } from '../../../../protocols/error.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
@@ -131,7 +131,7 @@ export class PeerOffers {
   readonly #searches = new SearchLimit()
   readonly #vouching = new CpuBudget(VOUCHING_SHARE)
   /** The stranger's offer that was accepted for each hash part. The search for its NAR may be too narrow to find it again. */
-  readonly #answeredBy = new Map<string, Candidate>()
+  readonly #answeredBy = new BoundedMap<string, Candidate>(ANSWERED_MAX)
   readonly #judging = new Turns()
 
   constructor(deps: PeerOffersDeps) {
@@ -406,7 +406,7 @@ export class PeerOffers {
     const { unsigned } = lookup
     const offer = this.#judge(providerOf(candidate), closure.byHashPart(hashPart), lookup)
     if (candidate.network === OPEN_NETWORK_ID && (offer || lookup.unsigned !== unsigned))
-      setLatest(this.#answeredBy, hashPart, candidate, ANSWERED_MAX)
+      this.#answeredBy.set(hashPart, candidate)
     return offer
   }
 

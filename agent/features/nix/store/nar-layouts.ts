@@ -4,11 +4,11 @@
  * Making one walks the whole path, and strangers can ask for large ones in turn so that each evicts the last. So readers share a layout for as long as one
  * of them holds it, and the open network has its own cache and a limited time for repeated walks.
  */
+
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { layoutNar, type NarLayout } from '../../../../protocols/nar/write.ts'
-import { Recent } from '../../../base/recent.ts'
 import { Turns } from '../../../base/turns.ts'
 import { Sides, sideOf } from '../../../engine/content/sides.ts'
 import { CpuBudget } from '../../../engine/mesh/limits/cpu-budget.ts'
@@ -24,26 +24,26 @@ const LARGE = { bytesMin: 128 * 1024, max: 16_384 }
 const REPEAT_SHARE = 1 / 4
 
 export class NarLayouts {
-  readonly #recent: Sides<Recent<Digest, NarLayout>>
+  readonly #recent: Sides<BoundedMap<Digest, NarLayout>>
   /** A stranger's walk may wait, so members do not share it. */
   readonly #making = new Sides(() => new Map<Digest, Promise<NarLayout>>())
-  readonly #large = new Map<Digest, WeakRef<NarLayout>>()
+  readonly #large = new BoundedMap<Digest, WeakRef<NarLayout>>(LARGE.max)
   readonly #repeats = new Turns()
   readonly #budget = new CpuBudget(REPEAT_SHARE)
 
   constructor(bytesMax = LAYOUT_BYTES_MAX) {
-    this.#recent = new Sides(() => new Recent(bytesMax, ({ memoryBytes }) => memoryBytes))
+    this.#recent = new Sides(() => new BoundedMap(bytesMax, ({ memoryBytes }) => memoryBytes))
   }
 
   /** The layout of `path`, whose NAR is expected to have this digest. `network` is the one in which a peer asked for it. */
   async of(digest: Digest, path: string, network?: string): Promise<NarLayout> {
     const layout = this.#held(digest) ?? (await this.#made(digest, path, network))
-    this.#recent.of(network).use(digest, layout)
+    this.#recent.of(network).set(digest, layout)
     return layout
   }
 
   forget(digest: Digest): void {
-    for (const recent of this.#recent.both) recent.forget(digest)
+    for (const recent of this.#recent.both) recent.delete(digest)
     this.#large.delete(digest)
   }
 
@@ -76,7 +76,7 @@ export class NarLayouts {
 
   async #walk(digest: Digest, path: string): Promise<NarLayout> {
     const layout = await layoutNar(path, undefined, { isForeign: true })
-    if (layout.memoryBytes >= LARGE.bytesMin) setLatest(this.#large, digest, new WeakRef(layout), LARGE.max)
+    if (layout.memoryBytes >= LARGE.bytesMin) this.#large.set(digest, new WeakRef(layout))
     return layout
   }
 }

@@ -8,9 +8,9 @@
 
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { Frames } from '../../../../protocols/frame.ts'
 import { fromHex, hexOf } from '../../../../protocols/hex.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
 import {
   ASKED_MAX,
   answerPaths,
@@ -105,7 +105,7 @@ export class StorePaths implements AsyncDisposable {
   readonly #scopes = new Map<string, PathsScope>()
   /** Both maps are keyed by network and peer. */
   readonly #lines = new Map<string, Line>()
-  readonly #backoffs = new Sides(() => new Map<string, { untilMs: number; times: number }>())
+  readonly #backoffs = new Sides(() => new BoundedMap<string, { untilMs: number; times: number }>(BACKOFFS_MAX))
   readonly #stopping = new AbortController()
   readonly #paces = new Sides((): { workedMs: number; pause?: Promise<void> | undefined } => ({ workedMs: 0 }))
 
@@ -271,7 +271,7 @@ export class StorePaths implements AsyncDisposable {
     // Several queries may fail together.
     if (before !== undefined && before.untilMs > now) return
     const times = (before?.times ?? 0) + 1
-    setLatest(backoffs, key, { untilMs: now + backoffMs(BACKOFF, times), times }, BACKOFFS_MAX)
+    backoffs.set(key, { untilMs: now + backoffMs(BACKOFF, times), times })
   }
 
   async #answer(stream: Stream, peerId: string, network: string, cached?: CachedPaths): Promise<void> {

@@ -3,9 +3,10 @@
  * demand, so nothing is stored twice. Unshared paths appear absent. Files that differ from what Nix registered are
  * detected when the piece list is built, and are no longer shared.
  */
+
 import { lstat } from 'node:fs/promises'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import type { BlobHolder, BlobSource } from '../../../engine/content/content.ts'
@@ -25,7 +26,7 @@ type Deps = {
 export class StoreSource implements BlobHolder {
   readonly #deps: Deps
   readonly #layouts = new NarLayouts()
-  readonly #confirmed = new Map<Digest, true>()
+  readonly #confirmed = new BoundedMap<Digest, true>(CONFIRMED_MAX)
 
   constructor(deps: Deps) {
     this.#deps = deps
@@ -35,7 +36,7 @@ export class StoreSource implements BlobHolder {
     const { index, shares } = this.#deps
     // The index compares only a prefix, and any user of nix-daemon can add paths until one matches another blob's.
     if (!index.hasNar(digest) || !(this.#confirmed.has(digest) || index.byNar(digest))) return []
-    setLatest(this.#confirmed, digest, true, CONFIRMED_MAX)
+    this.#confirmed.set(digest, true)
     return shares.networks()
   }
 

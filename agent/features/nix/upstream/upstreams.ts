@@ -13,12 +13,11 @@
  */
 
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { untilAborted } from '../../../base/abort.ts'
 import { decompressed, hasXzProgram } from '../../../base/compression.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
-import { Recent } from '../../../base/recent.ts'
 import { Slots } from '../../../base/slots.ts'
 import type { BlobStore } from '../../../engine/content/content.ts'
 import type { SharedFetches } from '../../../engine/content/fetch/shared-fetches.ts'
@@ -98,17 +97,17 @@ export class Upstreams implements AsyncDisposable {
   readonly #now: () => number
   #all: Upstream[]
   /** `withLogins hashPart` -> expiry of the cached miss. */
-  readonly #absent = new Map<string, number>()
+  readonly #absent = new BoundedMap<string, number>(ABSENT_MAX)
   /** By hash part. */
-  readonly #found = new Recent<string, Found>(
+  readonly #found = new BoundedMap<string, Found>(
     FOUND_BYTES_MAX,
     ({ info }) => NARINFO_BYTES + bytesOfPaths(info.references),
   )
   /** `url digest` -> why the NAR is avoided, and until when. */
-  readonly #spoilt = new Map<string, { reason: string; untilMs: number }>()
+  readonly #spoilt = new BoundedMap<string, { reason: string; untilMs: number }>(SPOILT_MAX)
   /** The last narinfo of each cache that lacked a trusted signature, until the cache gives one that has it. */
   readonly #untrusted = new WeakMap<Upstream, ForeignNarinfo>()
-  readonly #preferred = new Map<Digest, true>()
+  readonly #preferred = new BoundedMap<Digest, true>(PREFERRED_MAX)
   readonly #jobs = new Map<Digest, Job>()
   /** NARs that are being fetched with a login. They are served while they arrive, before `held` knows them. */
   readonly #arrivingPrivately = new Set<Digest>()
@@ -180,7 +179,7 @@ export class Upstreams implements AsyncDisposable {
 
   /** Members were too slow with this NAR or broke off, so the caches come first for it. */
   prefer(digest: Digest): void {
-    setLatest(this.#preferred, digest, true, PREFERRED_MAX)
+    this.#preferred.set(digest, true)
   }
 
   isPreferred(digest: Digest): boolean {
@@ -363,14 +362,14 @@ export class Upstreams implements AsyncDisposable {
       const { info, upstream } = found
       try {
         await this.#fetchFrom(found, signal)
-        this.#found.forget(hashPart)
+        this.#found.delete(hashPart)
         return
       } catch (error) {
         signal.throwIfAborted()
         if (error instanceof AgentError && error.code === 'limit') throw error
         failures.set(upstream, error)
         this.#init.log.warn({ url: upstream.url, path: info.path, reason: reasonOf(error) }, 'upstream.nar_failed')
-        this.#found.forget(hashPart)
+        this.#found.delete(hashPart)
         // Earlier failures may have expired during this attempt.
         for (const [failed, failure] of failures) this.#noteSpoilt(failed, digest, failure)
       }
@@ -493,16 +492,16 @@ export class Upstreams implements AsyncDisposable {
   }
 
   #remember(found: Found): void {
-    this.#found.use(hashPartOf(found.info.path), found)
+    this.#found.set(hashPartOf(found.info.path), found)
   }
 
   #noteAbsent(key: string): void {
-    setLatest(this.#absent, key, this.#now() + ABSENT_MS, ABSENT_MAX)
+    this.#absent.set(key, this.#now() + ABSENT_MS)
   }
 
   #noteSpoilt({ url }: Upstream, digest: Digest, error: unknown): void {
     const ms = error instanceof AgentError && error.code === 'corrupt' ? SPOILT_MS : FAILED_MS
-    setLatest(this.#spoilt, `${url} ${digest}`, { reason: reasonOf(error), untilMs: this.#now() + ms }, SPOILT_MAX)
+    this.#spoilt.set(`${url} ${digest}`, { reason: reasonOf(error), untilMs: this.#now() + ms })
   }
 
   #whySpoilt({ url }: Upstream, digest: Digest): string | undefined {

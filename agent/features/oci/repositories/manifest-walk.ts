@@ -50,7 +50,7 @@ type SearchDeps = { repositories: Pick<Repositories, 'resolve'>; fetched: Pick<F
 export class ImageSearch {
   readonly #deps: SearchDeps
   /** Requests for blobs are not queued, so a user without rights could otherwise have any number of manifests downloaded at once. */
-  readonly #turns = new SlotsByPeer(1, Number.POSITIVE_INFINITY)
+  readonly #turns = new SlotsByPeer(1)
 
   constructor(deps: SearchDeps) {
     this.#deps = deps

@@ -8,8 +8,8 @@
 
 import { createHash } from 'node:crypto'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { fromHex, hexOf } from '../../../../protocols/hex.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
 import { AgentError } from '../../../base/error.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../../../engine/content/content.ts'
@@ -97,8 +97,8 @@ export type NetworkRepositoriesInit = {
 export class NetworkRepositories implements Repositories {
   readonly #init: NetworkRepositoriesInit
   /** When a push last lacked each layer, by `layerKey`. If it is still missing, a peer's claim to have it has kept the client from uploading it. */
-  readonly #doubted = new Map<string, number>()
-  readonly #longHashes = new Map<Digest, Promise<string>>()
+  readonly #doubted = new BoundedMap<string, number>(DOUBTED_MAX)
+  readonly #longHashes = new BoundedMap<Digest, Promise<string>>(LONG_HASHES_MAX)
   readonly #search: ImageSearch
 
   constructor(init: NetworkRepositoriesInit) {
@@ -446,7 +446,7 @@ export class NetworkRepositories implements Repositories {
     for (const { digest, isForeign } of manifest.blobs)
       if (!isForeign && !(await local.blob(name, digest))) missing.add(digest)
     // All of them first, since a peer can stall or fail the fetch of one.
-    for (const digest of missing) setLatest(this.#doubted, layerKey(name, digest), performance.now(), DOUBTED_MAX)
+    for (const digest of missing) this.#doubted.set(layerKey(name, digest), performance.now())
     for (const digest of missing) await this.#fetchBlob(name, digest, { isPushed: true }, signal).catch(ignoreNotFound)
     let wasIncomplete = missing.size > 0
     for (const { digest } of manifest.manifests) {
@@ -539,7 +539,7 @@ export class NetworkRepositories implements Repositories {
   /** Remembered, or each request under a false name would hash the blob again. */
   #longHashOf(blob: Digest): Promise<string> {
     const hash = this.#longHashes.get(blob) ?? sha512Of(this.#init.blobs, blob)
-    setLatest(this.#longHashes, blob, hash, LONG_HASHES_MAX)
+    this.#longHashes.set(blob, hash)
     hash.catch(() => this.#longHashes.delete(blob))
     return hash
   }

@@ -61,7 +61,7 @@ type Answer = (call: OciRequest) => Promise<FastifyReply>
 type Answers = Partial<Record<string, Answer>>
 
 export function registerOciRoutes(server: FastifyInstance, deps: OciDeps): void {
-  const documents = new SlotsByPeer(DOCUMENTS_MAX, Number.POSITIVE_INFINITY)
+  const documents = new SlotsByPeer(DOCUMENTS_MAX)
   const handler = (request: FastifyRequest, reply: FastifyReply) => answer(request, reply, deps, documents)
   refuseBrowsers(server, '/v2/')
   void server.register(async (scope) => {

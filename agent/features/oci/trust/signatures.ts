@@ -11,7 +11,7 @@ import { readFileSync } from 'node:fs'
 import { basename } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { z } from 'zod'
-import { setLatest } from '../../../../protocols/latest.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import { jsonIn, textMap } from '../../../base/json.ts'
 import type { Log } from '../../../base/log.ts'
@@ -111,7 +111,7 @@ export class Signatures {
   readonly #keys: readonly SignatureKey[]
   readonly #repositories: Pick<Repositories, 'resolve' | 'blob' | 'referrers'>
   readonly #log: Log
-  readonly #verdicts = new Map<string, string | false>()
+  readonly #verdicts = new BoundedMap<string, string | false>(VERDICTS_MAX)
   readonly #budget = new StrangerBudget()
 
   constructor(
@@ -169,7 +169,7 @@ export class Signatures {
     let verdict = this.#verdicts.get(known)
     if (verdict === undefined) {
       verdict = await this.#quietly(() => this.#check(search, found.digest, signal))
-      if (verdict !== undefined) setLatest(this.#verdicts, known, verdict, VERDICTS_MAX)
+      if (verdict !== undefined) this.#verdicts.set(known, verdict)
     }
     return { ...found, verified: verdict === undefined ? undefined : verdict !== false, key: verdict || undefined }
   }

@@ -11,8 +11,8 @@
 
 import { hash } from 'node:crypto'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { hexOf } from '../../../../protocols/hex.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
 import { withTimeout } from '../../../base/abort.ts'
 import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
@@ -49,8 +49,7 @@ import type {
 import type { ImageTag } from '../tags/image-tags.ts'
 import { withPrivacy } from '../trust/privacy.ts'
 import type { Arrivals, WantedBlob } from './arrivals.ts'
-import type { ReferrerList, UpstreamRegistry } from './registry.ts'
-import { referrersIn } from './registry.ts'
+import { type ReferrerList, referrersIn, type UpstreamRegistry } from './registry.ts'
 import { prefixOf } from './spaces.ts'
 import type { Answer, TagCache } from './tag-cache.ts'
 
@@ -105,7 +104,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
   /** Why each stale tag could not be refreshed. */
   readonly #stale = new Map<string, string>()
   /** The referrers that registries have listed lately, as `space/path@digest`. */
-  readonly #confirmed = new Map<string, true>()
+  readonly #confirmed = new BoundedMap<string, true>(CONFIRMED_MAX)
   readonly #search: ImageSearch
 
   constructor(init: UpstreamRepositoriesInit) {
@@ -255,8 +254,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       }
     }
     if (remote === undefined) return await this.#cachedReferrers(target, digest, query, signal)
-    for (const one of remote.descriptors)
-      setLatest(this.#confirmed, `${name.space}/${path}@${one.digest}`, true, CONFIRMED_MAX)
+    for (const one of remote.descriptors) this.#confirmed.set(`${name.space}/${path}@${one.digest}`, true)
     // A referrer that is missing from a partial list may still exist.
     if (remote.isComplete)
       await this.#settleReferrers(target, digest, new Set(remote.descriptors.map((one) => one.digest)), signal)

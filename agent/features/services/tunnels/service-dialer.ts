@@ -5,9 +5,9 @@
  * If none opens, and one is missing only because its agent may be restarting, a stream waits for news of the service and tries again. Datagrams
  * never wait, since they would arrive stale.
  */
+import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 
 import { WireError } from '../../../../protocols/error.ts'
-import { setLatest } from '../../../../protocols/latest.ts'
 import {
   ANSWER_BYTES_MAX,
   type Carrier,
@@ -90,7 +90,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
   readonly limit = new TunnelLimit()
   readonly #options: DialerOptions
   /** Instances to avoid, with the performance.now() time at which that ends. */
-  readonly #failed = new Map<string, number>()
+  readonly #failed = new BoundedMap<string, number>(FAILED_MAX)
   readonly #pool = new StreamPool()
   /** Streams that are being opened. */
   #opening = 0
@@ -249,7 +249,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
   }
 
   #avoid(instance: Instance): void {
-    setLatest(this.#failed, keyOf(instance), performance.now() + FAILED_MS, FAILED_MAX)
+    this.#failed.set(keyOf(instance), performance.now() + FAILED_MS)
   }
 
   async #openStream(network: RoutedNetwork, instance: Instance, signal: AbortSignal): Promise<Opened<Tunnel>> {

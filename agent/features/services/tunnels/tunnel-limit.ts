@@ -16,7 +16,7 @@ type Stream = Pick<Flow['stream'], 'destroyed' | 'once'>
 export class TunnelLimit {
   readonly #max: { perMember: number; total: number }
   readonly #counts = new Map<string | undefined, number>()
-  readonly #opening = new SlotsByPeer(OPENING_MAX, Number.POSITIVE_INFINITY)
+  readonly #opening = new SlotsByPeer(OPENING_MAX)
   #total = 0
 
   constructor(max = { perMember: PER_MEMBER_MAX, total: FLOWS_MAX }) {

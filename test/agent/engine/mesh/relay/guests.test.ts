@@ -154,7 +154,7 @@ it.each(['strangers', 'members without the grant'])(
       Object.assign(carry.mock.lastCall?.[0] ?? {}, { protocol: 'uncounted' })
     }
     expect(open()).toBe(8)
-    for (const [look, ms] of [...timers.mock.calls]) if (ms === GUEST_MS_MAX) look()
+    for (const [look, ms] of timers.mock.calls.slice()) if (ms === GUEST_MS_MAX) look()
     expect(open()).toBe(0)
   },
 )
