@@ -9,7 +9,7 @@ it('forgets the entry that was set longest ago', () => {
   expect([...map.set('c', 4).keys()]).toEqual(['a', 'c'])
 })
 
-it('keeps the newest value whatever its size, and as many others as fit', () => {
+it('keeps the newest value whatever its size, and as many others as fit', async () => {
   const step = fc.tuple(fc.constantFrom('set', 'set', 'set', 'delete', 'clear'), fc.nat(5), fc.nat(15))
   const property = fc.property(fc.array(step), (steps) => {
     const map = new BoundedMap(10, (size) => size)
@@ -22,5 +22,5 @@ it('keeps the newest value whatever its size, and as many others as fit', () => 
       expect([...map]).toEqual(expected)
     }
   })
-  fc.assert(property, { seed: 1 })
+  await fc.assert(property, { seed: 1 })
 })
