@@ -1,4 +1,4 @@
-/** The one cache: a map that forgets its oldest entries when it is full. Setting a key makes it the newest; reading does not. */
+/** A cache: a map that forgets its oldest entries when it is full. Setting a key makes it the newest; reading does not. */
 export class BoundedMap<Key, Value> extends Map<Key, Value> {
   readonly #totalMax: number
   readonly #sizeOf: (value: Value) => number

@@ -1,4 +1,4 @@
-/** The manual's pages in the order of the README's table, and their blocks of code, which tests run. lab/manual.test.ts explains the comments. */
+/** The manual's pages in the order of the README's table, and their blocks of code, which tests run. lab/manual/manual.test.ts explains the comments. */
 import { readFileSync } from 'node:fs'
 
 export type Block = { page: string; line: number; title: string; language: string; text: string; comment?: string }

@@ -1,6 +1,6 @@
 /**
  * Podman's volume driver `undernet`: https://docs.docker.com/engine/extend/plugins_volume/. Its socket is beside that of the local API. The
- * service's Podmans reach it through the root helper (disk/driver-relay.ts). A mount is for the user who connected, or whom root names.
+ * service's Podmans reach it through the root helper (helpers/volumes/driver-relay.ts). A mount is for the user who connected, or whom root names.
  *
  * Podman counts its containers itself: it sends one `Mount` for the first and one `Unmount` after the last. Those in force are stored, since
  * containers outlive the agent. `Remove` deletes nothing, or `podman volume prune` would destroy the copies on all machines.
@@ -174,7 +174,7 @@ export class Driver {
     this.#db.prepare('DELETE FROM volume_driver_mounts WHERE name = ? AND uid = ?').run(name, uid)
   }
 
-  /** Only those that Podman has asked for: see disk/driver-relay.ts. */
+  /** Only those that Podman has asked for: see helpers/volumes/driver-relay.ts. */
   #namesIn(site: Volumes): string[] {
     return site.names().filter((name) => this.#networkOf(name) === site.network.id)
   }

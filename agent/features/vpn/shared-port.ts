@@ -1,4 +1,4 @@
-/** The agent's sockets on WireGuard's port. They are bound to another number, which nftables rewrites (net/ruleset.ts). */
+/** The agent's sockets on WireGuard's port. They are bound to another number, which nftables rewrites (helpers/vpn/ruleset.ts). */
 import { randomInt } from 'node:crypto'
 import { createSocket, type Socket } from 'node:dgram'
 import { once } from 'node:events'

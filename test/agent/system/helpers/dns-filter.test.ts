@@ -1,4 +1,4 @@
-/** The helper that checks the agent's DNS answers, against an agent that lies. dns-server.test.ts runs honest answers through it. */
+/** The helper that checks the agent's DNS answers, against an agent that lies. dns/server.test.ts runs honest answers through it. */
 import { type Answer, decode, encode } from 'dns-packet'
 import * as fc from 'fast-check'
 import { pino } from 'pino'
