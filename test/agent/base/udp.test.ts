@@ -17,8 +17,8 @@ it('is the only code that sends to a variable port', () => {
   const senders = globSync('agent/**/*.ts').filter((path) =>
     /\.send\([\w.]+, [\w.]*port, /.test(readFileSync(path, 'utf8')),
   )
-  // A gateway's container has only its own directory, so that checks the port itself.
-  expect(senders.sort()).toEqual(['agent/features/apps/vpc/gateway/dns.ts', 'agent/base/udp.ts'])
+  // The gateway loads as little as it can, and checks the port itself.
+  expect(senders.sort()).toEqual(['agent/base/udp.ts', 'agent/features/apps/vpc/gateway/dns.ts'])
 })
 
 it.each([

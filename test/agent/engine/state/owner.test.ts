@@ -121,7 +121,7 @@ describe('a user’s mount that denies its own existence', needs('mounts', 'fuse
   it.each([
     ['engine/state/owner.ts', 'becomeOwner', 'has mounted a file system'],
     ['system/helpers/volumes/root-directory.ts', 'changeableByOthers', /^\/var\/state$/m],
-    ['shared-directory.ts', 'isRootsAlone', 'false'],
+    ['linux/files/shared-directory.ts', 'isRootsAlone', 'false'],
   ])('does not pass for a missing directory in %s', (file, name, expected) => {
     const module = new URL(`../../../../agent/${file}`, import.meta.url).href
     const asking = `import('${module}').then(({ ${name} }) => ${name}('/var/state')).catch(String).then(console.log)`

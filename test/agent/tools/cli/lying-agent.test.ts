@@ -309,6 +309,10 @@ it('a stranger’s artifact comes after a member’s image, and without a comman
 })
 
 it('a name like an option is suggested with its publisher, since its CID would be refused', async () => {
-  const { err } = await ask(['search'], { artifacts: [{ ...artifact, name: '-x' }], networks: [] }, { columns: 200 })
+  const { err } = await ask(
+    ['search'],
+    { images: [], artifacts: [{ ...artifact, name: '-x' }], networks: [] },
+    { columns: 200 },
+  )
   expect(err).toContain(`agent get ${artifact.publisher.peerId}/-x`)
 })

@@ -50,16 +50,20 @@ describe('while made-up peers hold silent ports', () => {
     const madeUp = newIds(DIALS.atOnce + 4)
     await lieTo(node.host, [member.peerId, ...madeUp], pit.address)
     const over = new AbortController()
-    const lookups = madeUp.map(async (peerId) => {
+    // The dials that the first lookup has begun are older, and may time out at any moment.
+    const early = pit.sockets.length
+    const lookups = madeUp.slice(0, 4).map(async (peerId) => {
       for await (const _ of node.host.dht?.getClosestPeers(base58btc.baseDecode(peerId), over) ?? []);
     })
     const streams = [member.peerId, ...madeUp].map((peerId) => node.host.openStream(peerId, '/any', over.signal))
     const ended = Promise.allSettled([...lookups, ...streams])
-    await until('the limit is reached', () => pit.sockets.length >= DIALS.atOnce)
+    const open = () => pit.sockets.filter(({ destroyed }) => !destroyed).length
+    await until('the limit is reached', () => open() >= DIALS.atOnce)
     node.connectionManager.hear(member.peerId, addressesOf(member))
     await Promise.all([node.host.ping(member.peerId, soon()), node.host.ping(typed.addresses()[0] ?? '', soon())])
     // No dial had to time out first.
-    expect(pit.sockets.map(({ destroyed }) => destroyed)).toEqual(Array(DIALS.atOnce).fill(false))
+    expect(pit.sockets.slice(early).filter(({ destroyed }) => destroyed)).toEqual([])
+    expect(pit.sockets.length).toBeLessThanOrEqual(DIALS.atOnce + early)
     over.abort()
     await ended
   })
