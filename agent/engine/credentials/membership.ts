@@ -4,7 +4,6 @@
  * Statements are verified and stored before they are acknowledged. They are reloaded at startup, where unreadable ones are logged and
  * skipped. The secret is exposed only by its getter, never in JSON, logs or debugger output.
  */
-
 import { inspect } from 'node:util'
 import { WireError } from '../../../protocols/error.ts'
 import { fromHex, hexOf } from '../../../protocols/hex.ts'
@@ -46,10 +45,9 @@ import { Listeners } from '../../base/listeners.ts'
 import type { Log } from '../../base/log.ts'
 import { peerIdOf } from './keys/peer-id.ts'
 import type { NetworkRows, StatementKind, StatementRow } from './network-rows.ts'
+import { EarlyPolicyError, POLICY_AHEAD_MS_MAX } from './policy/early-policy.ts'
 import { slotOf, surplusPolicies } from './policy/policy-room.ts'
 
-/** How far ahead a delegate may date a policy. Its successors must be dated later still, which shuts out delegations that end sooner. */
-export const POLICY_AHEAD_MS_MAX = 24 * 3_600_000
 /** Across all subjects. Delegations are created manually. */
 const DELEGATIONS_KEPT_MAX = 1_024
 /** How long `allows` remembers a decision. Only labels that expire change one without notice. */
@@ -96,16 +94,6 @@ export type MembershipOptions = {
   readonly rows: Pick<NetworkRows, 'setChain' | 'statements' | 'putStatement' | 'dropStatement' | 'together'>
   readonly now: () => number
   readonly log: Log
-}
-
-/** The only refusal of a policy that ends with time. */
-export class EarlyPolicyError extends WireError {
-  readonly policy: Policy
-
-  constructor(policy: Policy) {
-    super('refused', "a delegate's policy is dated more than a day ahead")
-    this.policy = policy
-  }
 }
 
 export class Membership {

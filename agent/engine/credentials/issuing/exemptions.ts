@@ -32,7 +32,8 @@ import { DELEGATE_KEEPS_MAX, isSelfRevocation, type Revocation } from '../../../
 import { SKEW_MS_MAX, sameBytes } from '../../../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../../../protocols/membership/words.ts'
 import { AgentError } from '../../../base/error.ts'
-import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from '../membership.ts'
+import type { Issuing, Membership } from '../membership.ts'
+import { POLICY_AHEAD_MS_MAX } from '../policy/early-policy.ts'
 import { hasLabels } from './issued-certificates.ts'
 
 /** Fewer than a reader accepts, so that the revocation fits in a hello beside the certificates (`undoings`). */

@@ -2,7 +2,7 @@
 
 import { randomBytes } from 'node:crypto'
 import { describe, expect, it, onTestFinished } from 'vitest'
-import { POLICY_AHEAD_MS_MAX } from '../../../../agent/engine/credentials/membership.ts'
+import { POLICY_AHEAD_MS_MAX } from '../../../../agent/engine/credentials/policy/early-policy.ts'
 import { Statements } from '../../../../agent/engine/statements/statements.ts'
 import { earlyPolicyWarning } from '../../../../agent/features/network-admin/warnings.ts'
 import { encodeCbor } from '../../../../protocols/cbor.ts'
