@@ -7,7 +7,7 @@
  */
 import type { SignedRecord } from '../../../protocols/records/record.ts'
 import { peerIdOf } from '../credentials/keys/peer-id.ts'
-import { gradually } from './chore.ts'
+import { gradually } from './paced-work.ts'
 import type { Change, Records } from './records.ts'
 
 type Source = Pick<Records, 'list' | 'guard' | 'onChange'>

@@ -5,7 +5,7 @@
  * and a publisher over its limit keeps its newest records. Stores that see the same records therefore converge (unless the
  * whole store is full: see bounds.ts).
  *
- * Others decide how many records expire or lose their place at once, so those are removed in slices (chore.ts). Reads skip expired
+ * Others decide how many records expire or lose their place at once, so those are removed in slices (paced-work.ts). Reads skip expired
  * records meanwhile, though digests may still count them, which only costs a comparison.
  *
  * Every change is committed when the call returns. This node's own records are also synced to disk. Strangers' records are refused
@@ -29,10 +29,10 @@ import type { Log } from '../../base/log.ts'
 import { peerIdOf, publisherOf } from '../credentials/keys/peer-id.ts'
 import { type Database, transaction } from '../state/database.ts'
 import { Bounds, type Fullness, fullest } from './bounds.ts'
-import { Chore, STEP_BYTES } from './chore.ts'
 import { costOf } from './cost.ts'
 import { deletionLeaseMs, leaseAfter } from './leases.ts'
 import { type Clearing, OldDeletions } from './old-deletions.ts'
+import { PacedWork, STEP_BYTES } from './paced-work.ts'
 import { Positions } from './positions.ts'
 import { type Proof, Proofs } from './proofs.ts'
 import type { ExpiryRange, Key, Row, Shelf } from './record-tables.ts'
@@ -112,7 +112,7 @@ export class Records implements Disposable {
   readonly #bounds: Bounds
   readonly #old: OldDeletions
   readonly #used: UsedPublishers
-  readonly #removal: Chore
+  readonly #removal: PacedWork
   readonly #proofs: Proofs
   readonly #positions: Positions
   readonly #indexes: ((change: Change) => void)[] = []
@@ -147,7 +147,7 @@ export class Records implements Disposable {
     this.#tables = new RecordTables(db, this.isClosed)
     this.#old = new OldDeletions(db, this.#tables, this.publisher)
     this.#used = new UsedPublishers(db)
-    this.#removal = new Chore(this.isClosed)
+    this.#removal = new PacedWork(this.isClosed)
     this.#room = options.room?.join(() => this.#tables.totalCost('general'))
     this.#bounds = new Bounds(this.#tables, this.publisher, {
       isClosed: this.isClosed,

@@ -11,7 +11,7 @@ import { AgentError } from '../../base/error.ts'
 import type { FetchOptions, Purpose } from './content.ts'
 import { cancelled } from './fetch/outcomes.ts'
 import { Meter } from './meter.ts'
-import { Sides } from './sides.ts'
+import { OpenAndClosed } from './open-and-closed.ts'
 
 /** For the open network and again for closed ones. Further downloads run without being listed. */
 const OPEN_MAX = 64
@@ -35,8 +35,8 @@ export function isCancelledByUser(error: unknown): boolean {
 }
 
 export class Downloads {
-  readonly #open = new Sides(() => new Map<string, Download>())
-  readonly #ended = new Sides((): Download[] => [])
+  readonly #open = new OpenAndClosed(() => new Map<string, Download>())
+  readonly #ended = new OpenAndClosed((): Download[] => [])
   readonly #now: () => number
 
   constructor(now: () => number = () => performance.now()) {

@@ -22,11 +22,11 @@ import { PassThrough } from './fetch/pass-through.ts'
 import { SharedFetches } from './fetch/shared-fetches.ts'
 import { Holders } from './holders.ts'
 import { Holdings } from './holdings.ts'
+import { OpenAndClosed } from './open-and-closed.ts'
 import { ProtocolTraffic } from './serve/protocol-traffic.ts'
 import { Recipients } from './serve/recipients.ts'
 import { PieceServer, type PieceServerInit } from './serve/server.ts'
 import { Uploads } from './serve/uploads.ts'
-import { Sides } from './sides.ts'
 import { BlobIndex } from './store/blob-index.ts'
 import { Blobs } from './store/blobs.ts'
 import { PieceLists } from './store/piece-lists.ts'
@@ -167,7 +167,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
 function contentRules({ db, log }: Context, access: ContentDeps['access']) {
   const kinds: BlobKind[] = []
   const lies = new Lies(db)
-  const faults = new Sides(() => new RecentWarnings())
+  const faults = new OpenAndClosed(() => new RecentWarnings())
   let isOpen = false
   const describe = (digest: Digest) => kinds.flatMap((kind) => kind.describe?.(digest) ?? [])[0] ?? `blob ${digest}`
   const verbsOf = (digest: Digest, network: string, use?: BlobUse) =>

@@ -19,8 +19,8 @@ import type { SignedRecord } from '../../../protocols/records/record.ts'
 import { safeParseAs } from '../../../protocols/schema.ts'
 import { AgentError } from '../../base/error.ts'
 import { Loop } from '../../base/loop.ts'
-import { Chore, STEP_BYTES } from '../../engine/catalog/chore.ts'
 import type { Names } from '../../engine/catalog/nodes.ts'
+import { PacedWork, STEP_BYTES } from '../../engine/catalog/paced-work.ts'
 import type { Change, Records } from '../../engine/catalog/records.ts'
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
 import { peerIdOf, publisherOf } from '../../engine/credentials/keys/peer-id.ts'
@@ -128,7 +128,7 @@ export class Artifacts implements Disposable {
   readonly #candidates = new Map<string, Candidate>()
   /** Publishers of stored artifacts whose name changed since the last search, by peer id: renames cost little until somebody searches. */
   readonly #renamed = new Map<string, { publisher: Uint8Array; after: string }>()
-  readonly #renaming: Chore
+  readonly #renaming: PacedWork
   readonly #stop: () => void
   readonly #renamer = new Loop(() => this.#updateNames())
 
@@ -145,7 +145,7 @@ export class Artifacts implements Disposable {
       mayPublish && ((publisher) => this.#isOwn(publisher) || mayPublish(publisher)),
     )
     this.#index.addMissingPaths((key) => this.#entry(key)[0]?.body)
-    this.#renaming = new Chore(records.isClosed)
+    this.#renaming = new PacedWork(records.isClosed)
     this.#indexOwn()
     records.addIndex((change) => this.#apply(change))
     records.dropLost(this.#index.lost())

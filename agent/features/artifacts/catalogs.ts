@@ -9,8 +9,8 @@
  */
 
 import { AgentError } from '../../base/error.ts'
+import { type Side, sideOf } from '../../engine/content/open-and-closed.ts'
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
-import { type Side, sideOf } from '../../engine/content/sides.ts'
 import { peerIdOf, publisherOf } from '../../engine/credentials/keys/peer-id.ts'
 import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
 import {

@@ -24,8 +24,8 @@ import { untilAborted, withTimeout } from '../../base/abort.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
 import { Slots } from '../../base/slots.ts'
 import type { BlobFetcher, BlobHolder, Sources } from '../../engine/content/content.ts'
+import { OpenAndClosed, sideOf } from '../../engine/content/open-and-closed.ts'
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
-import { Sides, sideOf } from '../../engine/content/sides.ts'
 import { CpuBudget } from '../../engine/mesh/limits/cpu-budget.ts'
 import { isSignature, type SignedFacts } from './formats/signing.ts'
 
@@ -121,7 +121,7 @@ export class Closures implements AsyncDisposable {
   readonly #now: () => number
   readonly #stopping = new AbortController()
   /** By `keyOf`. */
-  readonly #loaded = new Sides(
+  readonly #loaded = new OpenAndClosed(
     () => new BoundedMap<string, PublishedClosure>(LOADED_BYTES_MAX, (one) => one.memoryBytes),
   )
   readonly #budgets = {
@@ -130,9 +130,9 @@ export class Closures implements AsyncDisposable {
     closed: new CpuBudget(SHARE.closed),
   }
   /** By `pendingKeyOf`. */
-  readonly #pending = new Sides(() => new Map<string, Pending>())
+  readonly #pending = new OpenAndClosed(() => new Map<string, Pending>())
   readonly #pendingOfKnown = new Map<string, Pending>()
-  readonly #slots = new Sides(() => new Slots(IN_MEMORY_MAX))
+  readonly #slots = new OpenAndClosed(() => new Slots(IN_MEMORY_MAX))
   readonly #slotsOfKnown = new Slots(IN_MEMORY_MAX)
 
   constructor(deps: Deps) {

@@ -1,6 +1,6 @@
 /** Warnings and checks about the Nix store, the binary cache and its upstreams. */
 
-import { type Side, Sides } from '../../engine/content/sides.ts'
+import { OpenAndClosed, type Side } from '../../engine/content/open-and-closed.ts'
 import type { Check, Warning } from '../../tools/api/schemas.ts'
 import { count } from '../../tools/cli/measures.ts'
 import { RecentWarnings } from '../../tools/health/recent-warnings.ts'
@@ -84,7 +84,7 @@ export function upstreamWarnings(upstreams: Pick<Upstreams, 'unavailable' | 'unt
 
 /** Published paths that no peer delivered. Nix itself only reports that the file does not exist. Strangers' paths do not displace members'. */
 export class FetchWarnings {
-  readonly #recent = new Sides(() => new RecentWarnings())
+  readonly #recent = new OpenAndClosed(() => new RecentWarnings())
 
   add(path: string, side: Side, reason: string, isResolved?: () => boolean): void {
     this.#recent[side].set(path, fetchWarning(path, reason), isResolved)

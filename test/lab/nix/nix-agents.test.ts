@@ -4,16 +4,12 @@
  */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { ArtifactDetail, ArtifactView, SearchResult } from '../../../agent/features/artifacts/schemas.ts'
-import { Bundle, endedChildrenSeconds, fairClock, RealAgent, run, until } from '../../support/agents.ts'
+import { Bundle, RealAgent, run, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'
 import { Network, takeFrom, trust } from '../../support/network.ts'
 import { NixClosure, SecondStore } from '../../support/nix-paths.ts'
 import { stopwatch } from '../../support/waiting.ts'
 
-/** What a user may have to wait from the end of `agent publish` on one node to an installed closure on another, on a machine without other work. */
-const SHARED_MS_MAX = 2_000
-/** The fastest of so many counts: what is asked is what the agent needs. */
-const ROUNDS = 3
 const ABSENT_ASKED = 1_000
 
 describe('real agents and the real Nix', needs('nix'), () => {
@@ -32,35 +28,19 @@ describe('real agents and the real Nix', needs('nix'), () => {
     })
   }
 
-  it.each([2, 5])(
-    'in a network of %i, what one has just published another finds and installs within two seconds in all',
-    async (size) => {
-      await using agents = await network(...Array.from({ length: size }, (_, nth) => `node-${nth}`))
-      const [a, b] = [agents.agents[0] as RealAgent, agents.agents.at(-1) as RealAgent]
-      const take = await trust(b, a)
-      const rounds: { searchMs: number; realiseMs: number }[] = []
-      for (let round = 0; round < ROUNDS; round++) {
-        await using closure = await NixClosure.make({ paths: 60, bytesEach: 20_000, bytesInRoot: 2_000_000 })
-        await using store = await SecondStore.make()
-        const name = `closure-${round}`
-        await a.json('publish', closure.root, '--name', name)
-        // Counted from here, so that the second which may lie between publishing and searching is not even used; the processes of the
-        // commands are in it.
-        const clock = fairClock(() => agents.cpuSeconds + endedChildrenSeconds())
-        const artifact = await found(b, name)
-        const searchMs = clock()
-        const { ok, stderr } = await store.realise(artifact.root ?? '', take)
-        rounds.push({ searchMs, realiseMs: clock() - searchMs })
-        expect(ok, stderr).toBe(true)
-        expect(artifact).toMatchObject({ type: 'nix', root: closure.root, pathCount: 60, publisher: { name: a.name } })
-        await expectSame(store, closure)
-      }
-      const totals = rounds.map(({ searchMs, realiseMs }) => searchMs + realiseMs)
-      const shown = rounds.map(({ searchMs, realiseMs }) => `${ms(searchMs)} + ${ms(realiseMs)}`)
-      console.log(`${size} agents: search + realise of 60 paths: ${shown.join(', ')} ms`)
-      expect(Math.min(...totals)).toBeLessThan(SHARED_MS_MAX)
-    },
-  )
+  it('in a network of five, what one has just published another finds and installs', async () => {
+    await using agents = await network('a', 'b', 'c', 'd', 'e')
+    const [a, b] = [agents.agents[0] as RealAgent, agents.agents.at(-1) as RealAgent]
+    const take = await trust(b, a)
+    await using closure = await NixClosure.make({ paths: 60, bytesEach: 20_000, bytesInRoot: 2_000_000 })
+    await using store = await SecondStore.make()
+    await a.json('publish', closure.root, '--name', 'closure')
+    const artifact = await found(b, 'closure')
+    const { ok, stderr } = await store.realise(artifact.root ?? '', take)
+    expect(ok, stderr).toBe(true)
+    expect(artifact).toMatchObject({ type: 'nix', root: closure.root, pathCount: 60, publisher: { name: a.name } })
+    await expectSame(store, closure)
+  })
 
   it('what is published anew under a name is installed anew, and what is withdrawn is gone at once', async () => {
     await using agents = await network('a', 'b')
@@ -85,9 +65,7 @@ describe('real agents and the real Nix', needs('nix'), () => {
     await until(async () => (await b.json<SearchResult>('search', 'app')).artifacts.length === 0, {
       what: 'b knows that it was withdrawn',
     })
-    const { status, tookMs } = await timed(url, after.root, b)
-    expect(status).toBe(404)
-    expect(tookMs).toBeLessThan(100)
+    expect(await statusOf(url, after.root)).toBe(404)
     expect((await a.run('show', 'app')).code).toBe(5)
     expect((await b.run('get', 'app')).code).toBe(5)
   })

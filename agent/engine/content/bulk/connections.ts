@@ -20,8 +20,8 @@ import { reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { rangeOf, siteOf } from '../../mesh/addresses.ts'
 import type { Streams } from '../../mesh/streams.ts'
+import { OpenAndClosed } from '../open-and-closed.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
-import { Sides } from '../sides.ts'
 import type { Hasher } from '../store/whole-hash.ts'
 import type { BulkEnd } from './bulk-worker.ts'
 import { type BulkConnection, type BulkUser, BulkWorkers } from './workers.ts'
@@ -97,11 +97,11 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
   readonly #idle = new Map<BulkConnection, NodeJS.Timeout>()
   readonly #opening = new Map<string, Promise<void>>()
   /** Recent demand per peer, from blobs too small to justify a connection alone. */
-  readonly #wanted = new Sides(() => new Map<string, { bytes: number; sinceMs: number }>())
-  readonly #backoffs = new Sides(() => new Map<string, number>())
+  readonly #wanted = new OpenAndClosed(() => new Map<string, { bytes: number; sinceMs: number }>())
+  readonly #backoffs = new OpenAndClosed(() => new Map<string, number>())
   readonly #stopping = new AbortController()
   /** The address range of each connection that is open or requested. */
-  readonly #used = new Sides(() => new Set<{ range: string }>())
+  readonly #used = new OpenAndClosed(() => new Set<{ range: string }>())
 
   constructor(init: BulkConnectionsInit) {
     this.#init = init

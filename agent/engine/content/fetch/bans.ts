@@ -1,7 +1,7 @@
 /** Peers that lied about a blob, and are not asked for it for a while. */
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import type { Fault } from '../content.ts'
-import { Sides } from '../sides.ts'
+import { OpenAndClosed } from '../open-and-closed.ts'
 
 /** A peer that repaired its disk is worth asking again. */
 const BAN_MS = 10 * 60_000
@@ -10,7 +10,7 @@ const BANS_MAX = 10_000
 
 export class Bans {
   /** By `peerId digest`. */
-  readonly #bans = new Sides(() => new Map<string, { reason: string; untilMs: number }>())
+  readonly #bans = new OpenAndClosed(() => new Map<string, { reason: string; untilMs: number }>())
   readonly #now: () => number
 
   constructor(now = Date.now) {

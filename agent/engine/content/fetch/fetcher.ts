@@ -25,8 +25,8 @@ import { Slots, SlotsByPeer } from '../../../base/slots.ts'
 import type { BulkSource } from '../bulk/connections.ts'
 import type { BlobFetcher, BlobSource, Fault, FetchOptions } from '../content.ts'
 import type { BlobDownload, Downloads } from '../downloads.ts'
+import { OpenAndClosed } from '../open-and-closed.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
-import { Sides } from '../sides.ts'
 import type { Blobs } from '../store/blobs.ts'
 import { isWithoutRights } from '../store/holds.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
@@ -87,7 +87,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #init: FetcherInit
   readonly #limits: JobLimits
   readonly #jobs = new Map<Digest, FetchJob>()
-  readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
+  readonly #slots = new OpenAndClosed(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
   readonly #strangers = {
     byPeer: new SlotsByPeer(DOWNLOADS_PER_PEER_MAX),
     streams: new Slots(STRANGERS_DOWNLOADS_MAX),

@@ -1,6 +1,6 @@
 /** Peers that have recently held up a blob, and are asked after the others for the next ones. The open network has its own tables. */
 import { BoundedMap } from '../../../../protocols/bounded-map.ts'
-import { Sides } from '../sides.ts'
+import { OpenAndClosed } from '../open-and-closed.ts'
 
 /** A peer that timed out, was unreachable or slow to fail, or was of no use in the open network, is asked last for this long, unless it responds in the meantime. */
 const SILENT_MS = 60_000
@@ -13,7 +13,7 @@ const PEERS_MAX = 10_000
 
 export class Laggards {
   /** When each peer's last timeout is forgotten, and its last one with a large blob. */
-  readonly #silent = new Sides(() => new BoundedMap<string, { any: number; large: number }>(PEERS_MAX))
+  readonly #silent = new OpenAndClosed(() => new BoundedMap<string, { any: number; large: number }>(PEERS_MAX))
   readonly #slowMs = new BoundedMap<string, number>(PEERS_MAX)
   readonly #now: () => number
 

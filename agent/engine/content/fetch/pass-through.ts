@@ -26,7 +26,7 @@ import type { Log } from '../../../base/log.ts'
 import { Slots } from '../../../base/slots.ts'
 import type { BlobSource, Fault, FetchOptions, PieceList } from '../content.ts'
 import type { BlobDownload, Downloads } from '../downloads.ts'
-import { type Side, Sides, sideOf } from '../sides.ts'
+import { OpenAndClosed, type Side, sideOf } from '../open-and-closed.ts'
 import { isWithoutRights } from '../store/holds.ts'
 import { Bans } from './bans.ts'
 import { Candidates, HASTE_MS, type Source } from './candidates.ts'
@@ -73,9 +73,9 @@ export class PassThrough implements AsyncDisposable {
   readonly #deliveries = new Deliveries(QUIET_MS_MAX)
   readonly #bans = new Bans()
   readonly #laggards = new Laggards()
-  readonly #slots = new Sides(() => new Slots(AT_ONCE_MAX))
+  readonly #slots = new OpenAndClosed(() => new Slots(AT_ONCE_MAX))
   /** Separate, because a stalled read keeps its slot. */
-  readonly #slotsWithoutRights = new Sides(() => new Slots(AT_ONCE_MAX))
+  readonly #slotsWithoutRights = new OpenAndClosed(() => new Slots(AT_ONCE_MAX))
   #count = 0
   #lastBytes = 0
   #lastMs: number | undefined

@@ -3,7 +3,7 @@ import { randomBytes } from 'node:crypto'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import { ENDED_MAX } from '../downloads.ts'
 import { Meter } from '../meter.ts'
-import { Sides } from '../sides.ts'
+import { OpenAndClosed } from '../open-and-closed.ts'
 
 /** For the open network and again for closed ones. Further peers are served without being listed. */
 const OPEN_MAX = 32
@@ -23,8 +23,8 @@ export type Upload = {
 }
 
 export class Recipients {
-  readonly #open = new Sides(() => new Map<string, Upload>())
-  readonly #ended = new Sides((): Upload[] => [])
+  readonly #open = new OpenAndClosed(() => new Map<string, Upload>())
+  readonly #ended = new OpenAndClosed((): Upload[] => [])
   readonly #now: () => number
 
   constructor(now: () => number = () => performance.now()) {

@@ -1,7 +1,7 @@
 /** Tracks recent requesters per blob and network, so that concurrent leechers can be introduced to each other. In memory and bounded. */
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import { ASKERS_MAX } from '../../../../protocols/pieces/exchange.ts'
-import { Sides } from '../sides.ts'
+import { OpenAndClosed } from '../open-and-closed.ts'
 
 /** An active leecher asks again well within this time. */
 const ASKED_MS_MAX = 30_000
@@ -9,7 +9,7 @@ const ASKED_MS_MAX = 30_000
 const BLOBS_MAX = 1_000
 
 export class Requesters {
-  readonly #byBlob = new Sides(() => new Map<string, Map<string, number>>())
+  readonly #byBlob = new OpenAndClosed(() => new Map<string, Map<string, number>>())
   readonly #now: () => number
 
   constructor(now: () => number = () => performance.now()) {

@@ -18,7 +18,7 @@ import { AgentError } from '../../../base/error.ts'
 import { Slots } from '../../../base/slots.ts'
 import { type Database, migrate } from '../../state/database.ts'
 import type { BlobSource, PieceList } from '../content.ts'
-import { Sides } from '../sides.ts'
+import { OpenAndClosed } from '../open-and-closed.ts'
 
 /** Lists take 1/8192 of what they describe: this is for 512 GiB of blobs. */
 const LISTS_BYTES_MAX = 64 * 1024 * 1024
@@ -42,9 +42,9 @@ const SCHEMA = [
 export class PieceLists {
   readonly #sql
   /** A stranger's read waits for its turns, so members do not share it. */
-  readonly #reading = new Sides(() => new Map<Digest, Promise<Pieces>>())
+  readonly #reading = new OpenAndClosed(() => new Map<Digest, Promise<Pieces>>())
   readonly #roots = new BoundedMap<Digest, Promise<Uint8Array>>(LISTS_BYTES_MAX / SHORT_LIST_BYTES)
-  readonly #slots = new Sides(() => new Slots(READING_MAX))
+  readonly #slots = new OpenAndClosed(() => new Slots(READING_MAX))
   readonly #bytesMax: number
   #bytes: number
 

@@ -6,7 +6,7 @@ import { PIECE_BYTES } from '../../../../protocols/pieces/tree.ts'
 import { untilAborted, withTimeout } from '../../../base/abort.ts'
 import { AgentError } from '../../../base/error.ts'
 import type { BlobHolder, BlobSource } from '../../../engine/content/content.ts'
-import { Sides } from '../../../engine/content/sides.ts'
+import { OpenAndClosed } from '../../../engine/content/open-and-closed.ts'
 import type { Source } from './source.ts'
 
 /** Enough for a disk to spin up. */
@@ -17,7 +17,7 @@ const CACHED_BYTES_MAX = 64 * 1024 * 1024
 export class InPlace implements BlobHolder {
   /** The sizes of the blocks that each source serves, and the id of the network in which it does. */
   readonly served = new Map<Source, { network: string; name: string; sizes: ReadonlyMap<Digest, number> }>()
-  readonly #caches = new Sides(
+  readonly #caches = new OpenAndClosed(
     () => new BoundedMap<Digest, Uint8Array>(CACHED_BYTES_MAX, ({ byteLength }) => byteLength),
   );
 

@@ -11,8 +11,8 @@ import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../../../
 import { isCancelledByUser } from '../../../engine/content/downloads.ts'
 import { leavingOnFailure } from '../../../engine/content/fetch/minimum-rate.ts'
 import type { PassThrough } from '../../../engine/content/fetch/pass-through.ts'
+import { OpenAndClosed, type Side, sideOf } from '../../../engine/content/open-and-closed.ts'
 import { OPEN_NETWORK_ID } from '../../../engine/content/publication-key.ts'
-import { type Side, Sides, sideOf } from '../../../engine/content/sides.ts'
 import type { Blobs } from '../../../engine/content/store/blobs.ts'
 import type { PublishedPath } from '../closures.ts'
 import type { Upstreams } from '../upstream/upstreams.ts'
@@ -50,7 +50,7 @@ export class NarFetcher implements AsyncDisposable {
   readonly #answered: AnsweredNars
   readonly #access: NarAccess
   readonly #wholeBytesMax: number
-  readonly #prefetch = new Sides(() => new Prefetch((...next) => this.#fetchAhead(...next)))
+  readonly #prefetch = new OpenAndClosed(() => new Prefetch((...next) => this.#fetchAhead(...next)))
 
   constructor(deps: NarFetcherDeps, { offers, answered, access }: Parts) {
     this.#deps = deps

@@ -6,8 +6,8 @@
 import type { NixArtifactBody } from '../../../../protocols/artifact/artifact.ts'
 import type { Log } from '../../../base/log.ts'
 import { shellWord } from '../../../base/printable.ts'
+import { OpenAndClosed } from '../../../engine/content/open-and-closed.ts'
 import { OPEN_NETWORK_ID } from '../../../engine/content/publication-key.ts'
-import { Sides } from '../../../engine/content/sides.ts'
 import type { PublishedPath } from '../closures.ts'
 import { isSignedBy, parsePublicKey } from '../formats/signing.ts'
 import type { Verdict } from '../trust/trust.ts'
@@ -53,7 +53,7 @@ export class PathFaults {
   readonly #now: () => number
   readonly #log: Log
   /** When each fault was last reported. */
-  readonly #reportedMs = new Sides(() => new Map<string, number>())
+  readonly #reportedMs = new OpenAndClosed(() => new Map<string, number>())
 
   constructor(onFault: (fault: PathFault) => void, now: () => number, log: Log) {
     this.#onFault = onFault

@@ -24,8 +24,8 @@ import {
   readPart,
 } from '../../../../protocols/records/filter.ts'
 import { Loop } from '../../../base/loop.ts'
-import { Chore } from '../../../engine/catalog/chore.ts'
 import type { Nodes } from '../../../engine/catalog/nodes.ts'
+import { PacedWork } from '../../../engine/catalog/paced-work.ts'
 import { followRecords } from '../../../engine/catalog/record-view.ts'
 import type { Change, Records } from '../../../engine/catalog/records.ts'
 import { peerIdOf } from '../../../engine/credentials/keys/peer-id.ts'
@@ -94,7 +94,7 @@ export class Filters implements Disposable {
   /** Stores whose publishers have connected. They take turns, so that a large filter does not delay a small one. */
   readonly #reloading = new Set<StoreOf>()
   /** Strangers decide how often they connect. */
-  readonly #reloads: Chore
+  readonly #reloads: PacedWork
   readonly #reloader = new Loop(() => {
     if (this.#reloads.run(() => this.#reloadOne())) this.#reloadLater()
   })
@@ -105,7 +105,7 @@ export class Filters implements Disposable {
     this.network = hexOf(records.network)
     this.#options = options
     this.#unlisten = followRecords(records, { kind: FILTER_KIND, isGradual: true }, (change) => this.#apply(change))
-    this.#reloads = new Chore(records.isClosed)
+    this.#reloads = new PacedWork(records.isClosed)
     this.#unlistenPeers = peers.onPeer((peerId) => {
       const store = this.#stores.get(peerId)
       if (store === undefined) return

@@ -10,7 +10,7 @@ import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 import { layoutNar, type NarLayout } from '../../../../protocols/nar/write.ts'
 import { Turns } from '../../../base/turns.ts'
-import { Sides, sideOf } from '../../../engine/content/sides.ts'
+import { OpenAndClosed, sideOf } from '../../../engine/content/open-and-closed.ts'
 import { CpuBudget } from '../../../engine/mesh/limits/cpu-budget.ts'
 
 /**
@@ -24,15 +24,15 @@ const LARGE = { bytesMin: 128 * 1024, max: 16_384 }
 const REPEAT_SHARE = 1 / 4
 
 export class NarLayouts {
-  readonly #recent: Sides<BoundedMap<Digest, NarLayout>>
+  readonly #recent: OpenAndClosed<BoundedMap<Digest, NarLayout>>
   /** A stranger's walk may wait, so members do not share it. */
-  readonly #making = new Sides(() => new Map<Digest, Promise<NarLayout>>())
+  readonly #making = new OpenAndClosed(() => new Map<Digest, Promise<NarLayout>>())
   readonly #large = new BoundedMap<Digest, WeakRef<NarLayout>>(LARGE.max)
   readonly #repeats = new Turns()
   readonly #budget = new CpuBudget(REPEAT_SHARE)
 
   constructor(bytesMax = LAYOUT_BYTES_MAX) {
-    this.#recent = new Sides(() => new BoundedMap(bytesMax, ({ memoryBytes }) => memoryBytes))
+    this.#recent = new OpenAndClosed(() => new BoundedMap(bytesMax, ({ memoryBytes }) => memoryBytes))
   }
 
   /** The layout of `path`, whose NAR is expected to have this digest. `network` is the one in which a peer asked for it. */

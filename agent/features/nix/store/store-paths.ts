@@ -24,7 +24,7 @@ import { AgentError, reasonOf } from '../../../base/error.ts'
 import type { Log } from '../../../base/log.ts'
 import { backoffMs } from '../../../base/loop.ts'
 import { Deadline } from '../../../engine/content/fetch/deadline.ts'
-import { Sides } from '../../../engine/content/sides.ts'
+import { OpenAndClosed } from '../../../engine/content/open-and-closed.ts'
 import { exchange } from '../../../engine/mesh/requests.ts'
 import type { Streams } from '../../../engine/mesh/streams.ts'
 import type { PublishedPath } from '../closures.ts'
@@ -105,9 +105,9 @@ export class StorePaths implements AsyncDisposable {
   readonly #scopes = new Map<string, PathsScope>()
   /** Both maps are keyed by network and peer. */
   readonly #lines = new Map<string, Line>()
-  readonly #backoffs = new Sides(() => new BoundedMap<string, { untilMs: number; times: number }>(BACKOFFS_MAX))
+  readonly #backoffs = new OpenAndClosed(() => new BoundedMap<string, { untilMs: number; times: number }>(BACKOFFS_MAX))
   readonly #stopping = new AbortController()
-  readonly #paces = new Sides((): { workedMs: number; pause?: Promise<void> | undefined } => ({ workedMs: 0 }))
+  readonly #paces = new OpenAndClosed((): { workedMs: number; pause?: Promise<void> | undefined } => ({ workedMs: 0 }))
 
   constructor(init: Init) {
     this.#init = init

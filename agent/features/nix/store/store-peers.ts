@@ -4,8 +4,8 @@
  */
 
 import { AgentError } from '../../../base/error.ts'
+import type { Side } from '../../../engine/content/open-and-closed.ts'
 import { OPEN_NETWORK_ID } from '../../../engine/content/publication-key.ts'
-import type { Side } from '../../../engine/content/sides.ts'
 import { CpuBudget } from '../../../engine/mesh/limits/cpu-budget.ts'
 import type { Provider } from '../serve/path-faults.ts'
 import type { Holder } from './filters.ts'

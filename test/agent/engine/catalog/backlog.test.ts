@@ -1,7 +1,7 @@
 /** Work that records call for is merged and paced. */
 import { expect, it, vi } from 'vitest'
 import { cpuMs } from '../../../../agent/base/slices.ts'
-import { Backlog, Chore } from '../../../../agent/engine/catalog/chore.ts'
+import { Backlog, PacedWork } from '../../../../agent/engine/catalog/paced-work.ts'
 
 it('runs repeated work once, later, and again if it is asked for while it runs', async () => {
   using backlog = new Backlog(false)
@@ -12,14 +12,14 @@ it('runs repeated work once, later, and again if it is asked for while it runs',
   await expect.poll(() => done).toEqual(['a', 'b'])
 })
 
-it('splits one share among the busy chores of the open network', () => {
+it('splits one share among the busy jobs of the open network', () => {
   using _clock = vi.spyOn(performance, 'now').mockReturnValue(performance.now())
-  const burstMs = (chore: Chore) => {
+  const burstMs = (paced: PacedWork) => {
     const startedMs = cpuMs()
-    while (chore.waitMs === 0) chore.run(() => true)
+    while (paced.waitMs === 0) paced.run(() => true)
     return cpuMs() - startedMs
   }
-  const [first = 0, , third = 0, closed = 0] = [false, false, false, true].map((one) => burstMs(new Chore(one)))
+  const [first = 0, , third = 0, closed = 0] = [false, false, false, true].map((one) => burstMs(new PacedWork(one)))
   expect(third).toBeLessThan(first / 2)
   expect(closed).toBeGreaterThan(first * 0.7)
 })

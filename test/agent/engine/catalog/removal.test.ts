@@ -4,8 +4,8 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it, onTestFinished, vi } from 'vitest'
 import { cpuMs } from '../../../../agent/base/slices.ts'
-import { Chore } from '../../../../agent/engine/catalog/chore.ts'
 import { Nodes } from '../../../../agent/engine/catalog/nodes.ts'
+import { PacedWork } from '../../../../agent/engine/catalog/paced-work.ts'
 import { acceptInTurns } from '../../../../agent/engine/catalog/sync.ts'
 import { UsedPublishers } from '../../../../agent/engine/catalog/used-publishers.ts'
 import { ephemeralNodeKey } from '../../../../agent/engine/credentials/keys/node-key.ts'
@@ -114,15 +114,15 @@ it('a publisher is expelled in slices', () => {
 })
 
 it('endless work pauses in the open network once it has used its share', () => {
-  const chore = new Chore(false)
+  const paced = new PacedWork(false)
   const startedMs = cpuMs()
   // On a busy machine this process may get less than the share, so one step uses up the whole burst.
-  chore.run(() => {
+  paced.run(() => {
     while (cpuMs() < startedMs + 400);
     return true
   })
-  expect(chore.waitMs).toBeGreaterThan(0)
-  expect(chore.run(() => expect.unreachable())).toBe(true)
+  expect(paced.waitMs).toBeGreaterThan(0)
+  expect(paced.run(() => expect.unreachable())).toBe(true)
 })
 
 it('the last thousand publishers that were used are remembered after a restart', () => {

@@ -8,7 +8,7 @@ export function sideOf(network: string | undefined): Side {
   return network === OPEN_NETWORK_ID ? 'open' : 'closed'
 }
 
-export class Sides<T> {
+export class OpenAndClosed<T> {
   readonly open: T
   readonly closed: T
 

@@ -20,13 +20,13 @@ const OPEN_SHARE = 0.2
 const AT_ONCE_MAX = 128
 /** About 30 MB. */
 const BACKLOG_MAX = 50_000
-/** A chore counts as busy for this long after it last used up its share. */
+/** Work counts as busy for this long after it last used up its share. */
 const BUSY_MS = 1_000
 
-/** The open network's busy chores, and until when. They split one share, each in its own budget so that none starves another. */
-const busy = new Map<Chore, number>()
+/** The open network's busy jobs, and until when. They split one share, so that none starves another. */
+const busy = new Map<PacedWork, number>()
 
-export class Chore {
+export class PacedWork {
   readonly #budget: CpuBudget
   readonly #isClosed: boolean
 
@@ -54,7 +54,7 @@ export class Chore {
 
   #charge(ms: number): void {
     const now = performance.now()
-    for (const [chore, untilMs] of busy) if (untilMs <= now || chore === this) busy.delete(chore)
+    for (const [paced, untilMs] of busy) if (untilMs <= now || paced === this) busy.delete(paced)
     this.#budget.charge(this.#isClosed ? ms : ms * (busy.size + 1))
     if (!this.#isClosed && this.waitMs > 0) busy.set(this, now + this.waitMs + BUSY_MS)
   }
@@ -62,14 +62,14 @@ export class Chore {
 
 /** Work that others' records call for, outside the turn that is charged to them. Repeats of waiting work are merged, and any beyond the limit is dropped. */
 export class Backlog implements Disposable {
-  readonly #chore: Chore
+  readonly #paced: PacedWork
   readonly #waiting = new Map<string, () => void>()
   readonly #loop = new Loop(() => {
-    if (this.#chore.run(() => this.#step())) this.#later()
+    if (this.#paced.run(() => this.#step())) this.#later()
   })
 
   constructor(isClosed: boolean) {
-    this.#chore = new Chore(isClosed)
+    this.#paced = new PacedWork(isClosed)
   }
 
   add(key: string, work: () => void): void {
@@ -83,7 +83,7 @@ export class Backlog implements Disposable {
   }
 
   #later(): void {
-    this.#loop.wake(this.#chore.waitMs)
+    this.#loop.wake(this.#paced.waitMs)
   }
 
   #step(): boolean {
@@ -118,13 +118,13 @@ export async function readInTurns<T, R>(
 /** Applies the first items at once, and the rest in the background, so that no store can delay the start. Returns a function that stops it. */
 export function gradually<T>(items: Iterator<T>, apply: (item: T) => void): () => void {
   // It runs once, and may be a closed network's, so it does not share with strangers' work.
-  const chore = new Chore(true, OPEN_SHARE)
+  const paced = new PacedWork(true, OPEN_SHARE)
   const step = () => {
     const next = items.next()
     if (!next.done) apply(next.value)
     return !next.done
   }
-  const loop: Loop = new Loop(() => chore.run(step) && loop.wake(chore.waitMs))
+  const loop: Loop = new Loop(() => paced.run(step) && loop.wake(paced.waitMs))
   let count = 0
   while (count < AT_ONCE_MAX && step()) count++
   if (count === AT_ONCE_MAX) loop.wake()

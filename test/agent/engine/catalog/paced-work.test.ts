@@ -1,6 +1,6 @@
 /** A listing whose items others chose leaves time for the rest of the agent, however slow each item is. */
 import { expect, it, onTestFinished, vi } from 'vitest'
-import { readInTurns } from '../../../../agent/engine/catalog/chore.ts'
+import { readInTurns } from '../../../../agent/engine/catalog/paced-work.ts'
 
 it('gives up the event loop after each slow item, and stops when the caller has gone', async () => {
   let nowMs = 0
