@@ -21,7 +21,9 @@ process.env.PATH += ':/usr/sbin:/sbin'
 
 const UNIT = ['test/{agent,nix,protocols}/**/*.test.ts', 'test/architecture.test.ts']
 const ALONE = globSync(UNIT).filter((path) =>
-  /vi\.mock\(|import \* as \w+ from '\.|process\.env\.PATH = |CpuBudget\.prototype/.test(readFileSync(path, 'utf8')),
+  /vi\.mock\(|import \* as \w+ from '\.|process\.env\.PATH = |CpuBudget\.prototype|new PacedWork/.test(
+    readFileSync(path, 'utf8'),
+  ),
 )
 /** A Nix build whose builder was killed when other tests built with Nix, too. */
 const CROWD = ['test/lab/install/nix-package.test.ts']
