@@ -144,7 +144,7 @@ ${WITH_DEADLINE}
 undo() {
   [ -d "$record" ] || grep -qsF '${MARK}' ${Object.values(MARKED_FILES).flat().join(' ')} || return 0
   said=$(agent uninstall "$@") || return
-  echo "$said" | sed '/^Nothing to remove/d; /^$/d'
+  echo "$said" | sed '/^Nothing to remove/d; /^Kept: /d; /^To remove them as well: /d; /^$/d'
 }
 
 if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
@@ -210,7 +210,8 @@ elif [ "$1" = purge ]; then
   # And those that 'agent uninstall --volumes' kept. The directory may be a link to another disk.
   images="\${DPKG_ROOT:-}${VOLUMES_IMAGES}"
   if [ -d "$images" ]; then
-    find "$images/" -maxdepth 1 -regextype posix-extended -regex '.*/[0-9a-f]{32}[.](img|new)' -delete
+    find "$images/" -maxdepth 1 -regextype posix-extended -regex '.*/([0-9a-f]{32}[.](img|new)|podman[.]txt)' -delete
+    [ ! -L "$images" ] || [ -n "\${DPKG_ROOT:-}" ] || rmdir "$(readlink -f "$images")" 2>/dev/null || true
     rm -rf --one-file-system "$images"
   fi
   # And the files that 'agent uninstall --vpn' and '--nix' kept.

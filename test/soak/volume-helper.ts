@@ -19,8 +19,6 @@ import { Machine } from '../machines/machine.ts'
 import { machineRoot } from '../machines/root.ts'
 
 const BROUGHT = ['/mnt/program/bin/node', '/mnt/program/dist/main.js']
-/** A container has no loop devices of its own. */
-const LOOPS = 'mknod /dev/loop-control c 10 237; for n in $(seq 0 63); do mknod /dev/loop$n b 7 $n; done'
 const [A, B] = ['a'.repeat(32), 'b'.repeat(32)]
 const NAME = '0123456789abcdef-1'
 const FILES =
@@ -38,7 +36,6 @@ async function soak(machine: Machine): Promise<void> {
   const refusal = await machine.run(...BROUGHT, 'install', '--volumes')
   assert.match(refusal.stderr, /apt install btrfs-progs.*volume_room/s)
   await shell('mv /root/mkfs.btrfs /usr/sbin')
-  await shell(LOOPS)
   print(await machine.does(...BROUGHT, 'install', '--volumes', '/srv/volumes', '--no-dns'))
   assert.match(await machine.does('agent', 'install', '--volumes'), /Nothing to change/)
   assert.notEqual((await machine.run('sh', '-c', curl({ verb: 'room' }).replace('undernet', 'nobody'))).code, 0)
@@ -75,7 +72,6 @@ async function soak(machine: Machine): Promise<void> {
   done; exit 1`)
   await machine.powerOff()
   await machine.boot()
-  await shell(LOOPS)
   assert.equal(await shell(`cat ${await ask({ verb: 'expose', id: A, uid: 0 })}/f`), 'hello\nlast')
   assert.match(await machine.does('journalctl', '-b', '-1', '-u', VOLUMES_MOUNT_UNIT), /Unmounted/)
 
@@ -102,6 +98,9 @@ async function useFromContainers(machine: Machine): Promise<void> {
   assert.equal(await shell(alice(`${run} --rm app /bin/busybox stat -c %u /data /data/a`)), '70\n70')
   await shell(`${alice(`${run} -d app /bin/busybox sleep 999`)}; systemctl restart undernet`)
   assert.match((await machine.run('agent', 'volume', 'rm', 'db', '--yes')).stderr, /in use by a Podman container/)
+  const { stderr } = await machine.run('agent', 'uninstall', '--volumes', '--purge', '--yes')
+  assert.match(stderr, /a container still uses a volume/)
+  await shell('agent install --volumes')
   await shell(`${alice('rm -af -t 0')}; agent volume rm db --yes; agent uninstall --run --purge --yes`)
 }
 

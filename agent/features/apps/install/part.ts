@@ -41,7 +41,7 @@ export const runPart: HelperPart = {
   removal,
 }
 
-/** Moves the apps away before Podman stops. Before only the helper for volumes stops, apps without such volumes stay. */
+/** Moves the apps away before Podman stops. Before only the helper for volumes stops, just saves the volumes. */
 export const drain: Setup['drain'] = async (helpers, session, signal) => {
   if (helpers.includes('run')) await drainMachine(session, {}, signal)
   else if (helpers.includes('volumes')) await drainMachine(session, { keep: 'apps' }, signal)

@@ -22,6 +22,7 @@ import {
 } from '../../../system/install/machine.ts'
 import { unmountVolumes } from '../../../system/install/mounts.ts'
 import type { Root } from '../../../system/install/root.ts'
+import { processesWithVolumes } from './in-use.ts'
 import {
   DRIVER_CONF,
   driverSocketUnit,
@@ -59,6 +60,13 @@ export const STOP_VOLUMES = [STOP_HELPER, REMOVE_MOUNTS]
 /** Stops the helper and unmounts the volumes. @throws {AgentError} `failed` if one is in use, or the helper still runs */
 export async function stopVolumes(run: Run): Promise<void> {
   await stopUnits(run, STOP_HELPER)
+  const [pid] = processesWithVolumes(VOLUMES_MOUNTS)
+  if (pid !== undefined)
+    throw new AgentError(
+      'failed',
+      `a container still uses a volume (process ${pid}). Move or stop its app, which \`agent ps\` or \`podman ps\` shows. ` +
+        'Its changes are not copied until you run `sudo agent install --volumes`.',
+    )
   await unmountVolumes(run, VOLUMES_MOUNTS)
   await must(run, REMOVE_MOUNTS)
 }
