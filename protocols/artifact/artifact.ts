@@ -29,7 +29,7 @@ export const REFERENCES_MAX = 20 * PATHS_MAX
 const MANIFEST_VALUES_MAX = 11 * PATHS_MAX + REFERENCES_MAX + 16
 /** The record holds this much of each 20-byte hash part. False matches are rare and harmless. */
 export const PATH_PREFIX_BYTES = 6
-/** Four times what a tree with the most entries has on average. */
+/** Four times what a tree of version 1 with the most entries has on average. */
 export const PAGES_MAX = 16_384
 /** Earlier versions that a record lists. */
 export const EARLIER_MAX = 32
@@ -136,7 +136,7 @@ export type NixArtifactBody = Extract<ArtifactBody, { type: 'nix' }>
 const folderManifest = z.strictObject({ v: z.literal(1), type: z.literal('folder'), nar: sha256, sizeBytes })
 
 const treeManifest = z.strictObject({
-  v: z.literal(1),
+  v: z.literal([1, 2]),
   type: z.literal('tree'),
   pages: z
     .array(z.tuple([sha256, sizeBytes.min(1).max(MANIFEST_BYTES_MAX)]))

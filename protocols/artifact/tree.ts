@@ -1,79 +1,73 @@
 /**
- * A folder as a sorted list of entries, which is split into pages; file contents are split into blocks. Every page and block is a blob, so
+ * A folder as a sorted list of entries, which is split into pages. Every page, block and pack (blocks.ts) is a blob, so
  * two versions of a folder share all that did not change. See "Trees" in spec.md.
  *
  * File names are bytes. Here they are strings with one character per byte (latin1), which sort like the bytes.
  */
 import { hash } from 'node:crypto'
-import { z } from 'zod'
-import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
-import { fromHex, hexOf } from '../hex.ts'
+import { hexOf } from '../hex.ts'
 import { BLOB_BYTES_MAX, HASH_BYTES } from '../pieces/tree.ts'
-import { type Digest, encodeManifest, PAGES_MAX, TIME_MS_MAX, type TreeManifest } from './artifact.ts'
+import { type Digest, encodeManifest, PAGES_MAX, type TreeManifest } from './artifact.ts'
+import { endsPage, type TreeVersion } from './blocks.ts'
+import { decodePage, encodePage } from './page.ts'
+import { decodePageV1 } from './page-v1.ts'
 
 const MIB = 1024 * 1024
 /** A reader holds the whole list in memory. */
 export const ENTRIES_MAX = 250_000
-const BLOCKS_MAX = 1024 * 1024
+const BLOCKS_MAX = 1_250_000
 const LIST_BYTES_MAX = 64 * MIB
-/** One request of the pieces protocol. Large files use this size, which keeps their lists short. */
-export const BLOCK_BYTES_MAX = 4 * MIB
-const LARGE_FILE_BYTES = 256 * MIB
 /** The limits of Linux. */
 const PATH_BYTES_MAX = 4_095
-const NAME_BYTES_MAX = 255
 const DEPTH_MAX = 128
-/** A page ends after one path in this many, chosen by its hash, so that adding a file changes only one page. */
-const PAGE_ENTRIES_MEAN = 64
-const PAGE_ENTRIES_MAX = 512
-const PAGE_FULL_BYTES = MIB
-/** An entry is a map of up to six fields. */
-const PAGE_VALUES_MAX = 13 * PAGE_ENTRIES_MAX + 1
+const NAME = '(?!\\.\\.?(?:/|$))[^/\\0]{1,255}'
+const PATH_PATTERN = new RegExp(`^${NAME}(?:/${NAME}){0,${DEPTH_MAX - 1}}$`)
+const PAGE_FULL = { entries: 2_048, bytes: MIB / 2 }
+const DIGEST_LENGTH = 2 * HASH_BYTES
 
-const bytes = z.instanceof(Uint8Array)
-const byteText = bytes
-  .refine((value) => value.byteLength <= PATH_BYTES_MAX && !value.includes(0), 'not a path')
-  .transform((value) => Buffer.from(value).toString('latin1'))
-const common = { path: byteText, mtimeMs: z.int().min(-TIME_MS_MAX).max(TIME_MS_MAX) }
-/** Permissions only: the setuid, setgid and sticky bits cannot be expressed. */
-const mode = z.int().min(0).max(0o777)
-const entry = z.discriminatedUnion('type', [
-  z.strictObject({ type: z.literal('directory'), ...common, mode }),
-  z.strictObject({ type: z.literal('link'), ...common, target: byteText }),
-  z.strictObject({
-    type: z.literal('file'),
-    ...common,
-    mode,
-    sizeBytes: z.int().min(0),
-    blocks: bytes.transform((value) => hexOf(value)),
-  }),
-])
-const page = z.array(entry).min(1).max(PAGE_ENTRIES_MAX)
-
-/** The folder itself has the empty path. A file's `blocks` are its blocks' digests, concatenated. */
-export type Entry = z.infer<typeof entry>
-export type FileEntry = Extract<Entry, { type: 'file' }>
 export type SizedBlob = { digest: Digest; sizeBytes: number }
 export type Block = SizedBlob & { offset: number }
+
+export type FileEntry = {
+  type: 'file'
+  path: string
+  mtimeMs: number
+  mode: number
+  sizeBytes: number
+  /** The digests of its blocks, concatenated. */
+  blocks: string
+  /** The lengths of its blocks, if it has several. */
+  lengths?: number[]
+  /** The blob that holds its one block together with others, and the offset there. */
+  pack?: Block
+}
+/** The folder itself has the empty path. */
+export type Entry =
+  | FileEntry
+  | { type: 'directory'; path: string; mtimeMs: number; mode: number }
+  | { type: 'link'; path: string; mtimeMs: number; target: string }
+export type FileContent = Pick<FileEntry, 'sizeBytes' | 'blocks' | 'lengths'>
 
 /** Encodes entries that are sorted by path. @throws {WireError} if a reader would reject them. */
 export function encodeTree(entries: readonly Entry[]): { manifest: Uint8Array; pages: Uint8Array[] } {
   const check = entryChecker()
   const pages: Uint8Array[] = []
-  let [from, weightBytes] = [0, 0]
+  let [from, weightBytes, isInPack, isChosen] = [0, 0, false, false]
   for (const [at, one] of entries.entries()) {
     check(one)
     weightBytes += weightOf(one)
-    const isChosen = hash('sha256', Buffer.from(one.path, 'latin1'), 'buffer').readUInt8() % PAGE_ENTRIES_MEAN === 0
-    const isFull = at + 1 - from === PAGE_ENTRIES_MAX || weightBytes >= PAGE_FULL_BYTES
-    if (!isChosen && !isFull && at < entries.length - 1) continue
-    pages.push(encodeCbor(entries.slice(from, at + 1).map(wireFormOf)))
+    if (one.type === 'file' && one.pack) isInPack = one.pack.offset + one.sizeBytes < one.pack.sizeBytes
+    isChosen ||= endsPage(one.path)
+    const isFull = at + 1 - from >= PAGE_FULL.entries || weightBytes >= PAGE_FULL.bytes
+    if (at < entries.length - 1 && (isInPack || !(isChosen || isFull))) continue
+    pages.push(encodePage(entries.slice(from, at + 1)))
     from = at + 1
     weightBytes = 0
+    isChosen = false
   }
   const listed = pages.map((one): [Uint8Array<ArrayBuffer>, number] => [hash('sha256', one, 'buffer'), one.byteLength])
-  const manifest = { v: 1, type: 'tree', pages: listed } as const
+  const manifest = { v: 2, type: 'tree', pages: listed } as const
   checkPages(manifest)
   return { manifest: encodeManifest(manifest), pages }
 }
@@ -85,8 +79,8 @@ export function pagesOf(manifest: TreeManifest): SizedBlob[] {
 }
 
 /**
- * Decodes the pages of a manifest, which `read` yields in order and has verified by their digests. In the result, every entry follows the
- * directory that contains it, so no path leads through a link or out of the folder.
+ * Decodes the pages of a manifest, which `read` yields in order and has verified by their digests. In the result, every
+ * entry follows the directory that contains it, so no path leads through a link or out of the folder.
  *
  * @throws {WireError} `malformed`, `too-large`
  */
@@ -100,7 +94,7 @@ export async function decodeTree(
   let at = 0
   for await (const encoded of read(pages)) {
     if (encoded.byteLength !== pages[at++]?.sizeBytes) throw new WireError('malformed', 'a page has the wrong size')
-    for (const one of decodeCbor(encoded, page, PAGE_VALUES_MAX)) {
+    for (const one of entriesIn(encoded, manifest.v)) {
       check(one)
       entries.push(one)
     }
@@ -108,34 +102,36 @@ export async function decodeTree(
   return entries
 }
 
-export function blockBytesOf(fileBytes: number): number {
-  return fileBytes > LARGE_FILE_BYTES ? BLOCK_BYTES_MAX : MIB
+/** The entries of one page. Their paths are not checked, so nothing may be written by them. @throws {WireError} */
+export function entriesIn(page: Uint8Array, version: TreeVersion): Entry[] {
+  return version === 1 ? decodePageV1(page) : decodePage(page)
 }
 
-export function blockCountOf(fileBytes: number): number {
-  return Math.ceil(fileBytes / blockBytesOf(fileBytes))
+export function blockCountOf({ blocks }: FileContent): number {
+  return blocks.length / DIGEST_LENGTH
 }
 
-export function blockAt({ sizeBytes, blocks }: Pick<FileEntry, 'sizeBytes' | 'blocks'>, at: number): Block {
-  const step = blockBytesOf(sizeBytes)
-  return {
-    digest: blocks.slice(2 * HASH_BYTES * at, 2 * HASH_BYTES * (at + 1)),
-    offset: at * step,
-    sizeBytes: Math.min(step, sizeBytes - at * step),
+export function blockAt({ sizeBytes, blocks, lengths }: FileContent, at: number): SizedBlob {
+  return { digest: blocks.slice(DIGEST_LENGTH * at, DIGEST_LENGTH * (at + 1)), sizeBytes: lengths?.[at] ?? sizeBytes }
+}
+
+export function* blocksOf(file: FileContent): Generator<Block> {
+  for (let at = 0, offset = 0; at < blockCountOf(file); at++) {
+    const { digest, sizeBytes } = blockAt(file, at)
+    yield { digest, sizeBytes, offset }
+    offset += sizeBytes
   }
-}
-
-export function blocksOf(file: Pick<FileEntry, 'sizeBytes' | 'blocks'>): Block[] {
-  return Array.from({ length: blockCountOf(file.sizeBytes) }, (_, at) => blockAt(file, at))
 }
 
 export function filesOf(entries: readonly Entry[]): FileEntry[] {
   return entries.filter((one) => one.type === 'file')
 }
 
-/** The blocks of all files, made on demand, since there may be a million. */
-export function* allBlocksOf(entries: readonly Entry[]): Generator<Block> {
-  for (const file of filesOf(entries)) for (let at = 0; at < blockCountOf(file.sizeBytes); at++) yield blockAt(file, at)
+/** The packs and the other blocks of all files, made on demand, since there may be a million. */
+export function* blobsOf(entries: readonly Entry[]): Generator<SizedBlob> {
+  for (const file of filesOf(entries))
+    if (!file.pack) yield* blocksOf(file)
+    else if (file.pack.offset === 0) yield file.pack
 }
 
 export function totalBytesOf(items: readonly { sizeBytes: number }[]): number {
@@ -165,24 +161,17 @@ function entryChecker(): (entry: Entry) => void {
     if (previous === undefined) {
       if (path !== '' || type !== 'directory') throw malformed('is not the folder itself')
     } else if (path <= previous) throw malformed('is out of order')
-    else if (!isPath(path)) throw malformed('is not a valid path')
+    else if (path.length > PATH_BYTES_MAX || !PATH_PATTERN.test(path)) throw malformed('is not a valid path')
     else if (!directories.has(parentOf(path))) throw malformed('is not in a directory')
     previous = path
     if (type === 'directory') directories.add(path)
-    if (type === 'link' && one.target === '') throw malformed('has no target')
+    if (type === 'link' && (one.target === '' || one.target.length > PATH_BYTES_MAX))
+      throw malformed('has no valid target')
     if (type !== 'file') return
     if (one.sizeBytes > BLOB_BYTES_MAX) throw malformed(`is larger than ${BLOB_BYTES_MAX / 2 ** 30} GiB`)
-    const count = blockCountOf(one.sizeBytes)
-    if (one.blocks.length !== 2 * HASH_BYTES * count) throw malformed('has the wrong number of blocks')
-    blocks += count
+    blocks += blockCountOf(one)
     if (blocks > BLOCKS_MAX) throw new WireError('too-large', `more than ${BLOCKS_MAX} blocks`)
   }
-}
-
-function isPath(path: string): boolean {
-  const names = path.split('/')
-  const isName = (name: string) => name !== '' && name !== '.' && name !== '..' && name.length <= NAME_BYTES_MAX
-  return path.length <= PATH_BYTES_MAX && names.length <= DEPTH_MAX && names.every(isName)
 }
 
 function checkPages({ pages }: TreeManifest): void {
@@ -193,16 +182,7 @@ function checkPages({ pages }: TreeManifest): void {
     throw new WireError('malformed', 'the list of files repeats a page')
 }
 
-/** The bytes in an entry's byte strings. */
+/** The bytes of an entry's path, digests and target. */
 function weightOf(one: Entry): number {
   return one.path.length + (one.type === 'file' ? one.blocks.length / 2 : one.type === 'link' ? one.target.length : 0)
-}
-
-function wireFormOf(one: Entry): object {
-  return {
-    ...one,
-    path: Buffer.from(one.path, 'latin1'),
-    ...(one.type === 'link' && { target: Buffer.from(one.target, 'latin1') }),
-    ...(one.type === 'file' && { blocks: fromHex(one.blocks) }),
-  }
 }

@@ -8,6 +8,7 @@ import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import { FRAME_BYTES_MAX, type Frames } from '../frame.ts'
+import { areChecksums, CHECKSUMS_BYTES_MAX } from './delta.ts'
 import { LIST_STATEMENT_BYTES_MAX } from './list-statement.ts'
 import {
   BLOB_BYTES_MAX,
@@ -31,8 +32,8 @@ export const GET_PIECES_MAX = 16
 export const ASKERS_MAX = 16
 /** A peer id as text is shorter. */
 const PEER_ID_CHARS_MAX = 128
-/** The largest request is 64 digests of 34 bytes, a network and a repository. */
-const REQUEST_BYTES_MAX = 4 * 1024
+/** The largest request has the checksums of a base, a network and a repository. */
+const REQUEST_BYTES_MAX = CHECKSUMS_BYTES_MAX + 4 * 1024
 
 const bytesUpTo = (bytesMax: number) =>
   z.custom<Uint8Array>((value) => value instanceof Uint8Array && value.byteLength <= bytesMax, 'not bytes, or too many')
@@ -52,6 +53,7 @@ export const blobUse = z.object({
 })
 /** The network is the open one by default. */
 const scope = { network: bytes32.exactOptional(), ...blobUse.shape }
+const run = { digest: bytes32, from: index, count: z.int().min(1).max(GET_PIECES_MAX) }
 const requestSchema = z.discriminatedUnion('op', [
   z.object({ op: z.literal('have'), digests: z.array(bytes32).min(1).max(HAVE_DIGESTS_MAX), ...scope }),
   z.object({
@@ -61,13 +63,8 @@ const requestSchema = z.discriminatedUnion('op', [
     count: z.int().min(0).max(HASHES_MAX),
     ...scope,
   }),
-  z.object({
-    op: z.literal('get'),
-    digest: bytes32,
-    from: index,
-    count: z.int().min(1).max(GET_PIECES_MAX),
-    ...scope,
-  }),
+  z.object({ op: z.literal('get'), ...run, ...scope }),
+  z.object({ op: z.literal('delta'), ...run, base: z.custom<Uint8Array>(areChecksums, 'not checksums'), ...scope }),
 ])
 /** Any request, known here or not: a later version may ask more. */
 const anyRequest = z.looseObject({ op: z.string().max(32) })
@@ -111,6 +108,9 @@ const hashesAnswer = z.object({
 const getAnswer = z.object({ lengthBytes: z.int().min(1) })
 
 export type PieceRequest = z.infer<typeof requestSchema>
+export type DeltaRequest = Extract<PieceRequest, { op: 'delta' }>
+/** What follows the answer to a `get` or `delta`. */
+export type Bytes = { lengthBytes: number; chunks: AsyncIterable<Uint8Array> }
 export type BlobUse = z.infer<typeof blobUse>
 export type Refused = { error: keyof typeof REFUSALS }
 /** What a peer says it has of a blob. */
@@ -130,7 +130,7 @@ export const encodeRequest = (request: PieceRequest): Uint8Array => encodeCbor(r
 /** @throws {WireError} `malformed` */
 export function decodeRequest(bytes: Uint8Array): PieceRequest | 'unknown' {
   const { op } = decodeCbor(bytes, anyRequest)
-  if (op !== 'have' && op !== 'hashes' && op !== 'get') return 'unknown'
+  if (op !== 'have' && op !== 'hashes' && op !== 'get' && op !== 'delta') return 'unknown'
   return decodeCbor(bytes, requestSchema)
 }
 
@@ -244,6 +244,11 @@ export class PieceAsker {
     await this.#ask({ op: 'get', digest, from, count }, signal)
   }
 
+  /** Asks for the first `count` pieces as a difference from a base with these checksums. `readGet` reads the answer. */
+  async askDelta(digest: Uint8Array, count: number, base: Uint8Array, signal: AbortSignal): Promise<void> {
+    await this.#ask({ op: 'delta', digest, from: 0, count, base }, signal)
+  }
+
   /** The answer to the oldest `askGet` not yet answered: how many bytes of pieces follow, for `readInto` to read. */
   async readGet(signal: AbortSignal): Promise<number> {
     return decodeGetAnswer(await this.#read(signal))
@@ -331,7 +336,8 @@ export type PieceHolder = {
     signal: AbortSignal,
     network: Uint8Array | undefined,
     use?: BlobUse,
-  ): Promise<{ lengthBytes: number; chunks: AsyncIterable<Uint8Array> } | Refused>
+  ): Promise<Bytes | Refused>
+  delta?(request: DeltaRequest, signal: AbortSignal): Promise<Bytes | Refused>
 }
 
 /**
@@ -361,7 +367,10 @@ export async function answerPieces(
       await frames.write(encodeCbor(await holder.hashes(digest, from, count, signal, network, use)), signal)
     } else {
       const { digest, from, count, network, op: _op, ...use } = request
-      const answer = await holder.get(digest, from, count, signal, network, use)
+      const answer =
+        request.op === 'get'
+          ? await holder.get(digest, from, count, signal, network, use)
+          : ((await holder.delta?.(request, signal)) ?? { error: 'unknown' })
       if ('error' in answer) {
         await frames.write(encodeCbor(answer), signal)
         continue

@@ -1,27 +1,26 @@
 /** Trees, against vectors made by another implementation and against hostile publishers. */
 import { hash } from 'node:crypto'
-import { readFileSync } from 'node:fs'
 import { resolve } from 'node:path'
+import * as dagCbor from '@ipld/dag-cbor'
 import * as fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { decodeManifest, type TreeManifest } from '../../protocols/artifact/artifact.ts'
-import { decodeTree, type Entry, encodeTree } from '../../protocols/artifact/tree.ts'
+import { groupsOf } from '../../protocols/artifact/blocks.ts'
+import { encodePage } from '../../protocols/artifact/page.ts'
+import { blocksOf, decodeTree, type Entry, encodeTree, totalBytesOf } from '../../protocols/artifact/tree.ts'
+import vectors from '../../protocols/artifact/vectors.json' with { type: 'json' }
 import { encodeCbor } from '../../protocols/cbor.ts'
 import { WireError } from '../../protocols/error.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 
-const vectors = JSON.parse(readFileSync('protocols/artifact/vectors.json', 'utf8')) as {
-  trees: { name: string; manifest: string; pages: string[] }[]
-  refusedPages: { why: string; bytes: string }[]
-}
-
 const directory = (path: string): Entry => ({ type: 'directory', path, mode: 0o755, mtimeMs: 0 })
-const manifestOf = (pages: Uint8Array[]): TreeManifest => ({
-  v: 1,
+const manifestOf = (pages: Uint8Array[], v: 1 | 2 = 2): TreeManifest => ({
+  v,
   type: 'tree',
   pages: pages.map((page) => [hash('sha256', page, 'buffer'), page.byteLength]),
 })
 const decode = (...pages: Uint8Array[]) => decodeTree(manifestOf(pages), () => pages)
+const decodeV1 = (...pages: Uint8Array[]) => decodeTree(manifestOf(pages, 1), () => pages)
 
 describe('trees', () => {
   it.each(vectors.trees)('reads $name, and writes the same bytes', async ({ manifest, pages }) => {
@@ -35,8 +34,44 @@ describe('trees', () => {
     await expect(decode(fromHex(bytes))).rejects.toThrow(WireError)
   })
 
+  it.each(vectors.treesV1)('reads $name in version 1', async ({ manifest, pages }) => {
+    const entries = await decodeTree(decodeManifest(fromHex(manifest)) as TreeManifest, () => pages.map(fromHex))
+    const listed = pages.flatMap((page) => dagCbor.decode<{ path: Uint8Array; sizeBytes?: number }[]>(fromHex(page)))
+    expect(
+      entries.map((one) => [one.path, one.type === 'file' ? totalBytesOf([...blocksOf(one)]) : undefined]),
+    ).toEqual(listed.map(({ path, sizeBytes }) => [Buffer.from(path).toString('latin1'), sizeBytes]))
+  })
+
+  it.each(vectors.refusedPagesV1)('refuses $why in version 1', async ({ bytes }) => {
+    await expect(decodeV1(fromHex(bytes))).rejects.toThrow(WireError)
+  })
+
+  it('gives a damaged page either an error, or entries that encode to the same bytes', async () => {
+    const page = fromHex(vectors.trees[0].pages[0])
+    const property = fc.property(fc.nat(page.byteLength - 1), fc.nat(255), async (at, byte) => {
+      const damaged = page.with(at, byte)
+      const entries = await decode(damaged).catch((error) => expect(error).toBeInstanceOf(WireError))
+      if (Array.isArray(entries)) expect(hexOf(encodePage(entries))).toBe(hexOf(damaged))
+    })
+    await fc.assert(property, { numRuns: 2_000, seed: 1 })
+  })
+
+  it('packs about a mebibyte whatever the sizes of the files, and changes few packs when one is added', () => {
+    for (const sizeBytes of [8_000, 200_000]) {
+      const paths = Array.from({ length: 2 ** 28 / sizeBytes }, (_, at) => `dir/${at}.txt`)
+      const packsOf = (all: string[]) => {
+        const items = all.sort().map((path) => ({ path }))
+        return new Set(groupsOf(items, () => sizeBytes).map((group) => JSON.stringify(group)))
+      }
+      const before = packsOf(paths)
+      expect(before.size).toBeGreaterThan(200)
+      expect(before.size).toBeLessThan(400)
+      expect(packsOf([...paths, 'dir/2-new.txt']).difference(before).size).toBeLessThan(4)
+    }
+  })
+
   it('changes one page when an entry is added', () => {
-    const names = Array.from({ length: 1_000 }, (_, at) => `file-${at}`)
+    const names = Array.from({ length: 10_000 }, (_, at) => `file-${at}`)
     const pagesOf = (paths: string[]) => new Set(encodeTree(paths.sort().map(directory)).pages.map(hexOf))
     expect(pagesOf(['', 'early', ...names]).difference(pagesOf(['', ...names])).size).toBe(1)
   })
@@ -62,7 +97,7 @@ describe('trees', () => {
         { ...directory(''), path: Buffer.alloc(0) },
         ...raw.sort((a, b) => a.path.compare(b.path)),
       ])
-      const entries = await decode(page).catch((error): Entry[] => {
+      const entries = await decodeV1(page).catch((error): Entry[] => {
         expect(error).toBeInstanceOf(WireError)
         return []
       })

@@ -139,6 +139,11 @@ export type FetchOptions = {
   purpose?: Purpose | undefined
   /** Total size of the blobs queued behind this one, probably for the same sources. */
   moreBytes?: number
+  /**
+   * Reads bytes that resemble the blob, so that a member can send only the difference. They must be content that may be
+   * served in this network, since the member learns their checksums.
+   */
+  base?: (() => Promise<Uint8Array | undefined>) | undefined
   /** Fetch even if the blob is stored locally: for callers entitled only to what the network's peers provide. */
   evenIfHere?: boolean
   /**

@@ -12,12 +12,16 @@ import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
 import { emptiedMsOf } from '../../engine/state/repair.ts'
 import type { Part } from '../../feature.ts'
 import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts, type ArtifactsOptions } from './artifacts.ts'
+import { Bases } from './bases.ts'
 import { Catalogs } from './catalogs.ts'
-import type { PublicationsDeps } from './publications.ts'
-import { Publications } from './publications.ts'
+import { Publications, type PublicationsDeps } from './publications.ts'
 import { EarlierBlobs } from './versions.ts'
 
-type CatalogDeps = { networks: RunningNetworks; content: Pick<Content, 'blobs'>; paths: PublicationsDeps['paths'] }
+type CatalogDeps = {
+  networks: RunningNetworks
+  content: Pick<Content, 'blobs' | 'isFileIn'>
+  paths: PublicationsDeps['paths']
+}
 
 /** More records of one CID than this are a crowd, whose ranking is reused for this long. */
 const CROWD = 32
@@ -82,7 +86,7 @@ export function startCatalog(context: Context, { networks, content, paths }: Cat
     crowded.lists.set(`${id} ${cid}`, best)
     return best
   }
-  return { catalogs, artifacts, publications, earlier, sources, part }
+  return { catalogs, artifacts, publications, earlier, sources, bases: new Bases(content, catalogs), part }
 }
 
 function membersOf(network: ClosedNetwork): ArtifactsOptions['members'] {

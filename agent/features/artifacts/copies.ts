@@ -6,7 +6,6 @@
  */
 import { blobOf, type Digest, MANIFEST_BYTES_MAX } from '../../../protocols/artifact/artifact.ts'
 import {
-  type Block,
   blockAt,
   blockCountOf,
   type Entry,
@@ -20,9 +19,10 @@ import { BLOBS_MAX, type Holders } from '../../engine/content/holders.ts'
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
 import { FOLDER_MARK } from '../../engine/content/store/blob-notes.ts'
 import type { Artifact } from './artifacts.ts'
-import { eachBySize, type FetchByRefDeps, isHere, readEntries, readManifest } from './fetch.ts'
+import { eachBySize, type FetchByRefDeps, isHere } from './fetch.ts'
 import { partsOf } from './manifest-parts.ts'
 import type { ArtifactDetail } from './schemas.ts'
+import { readEntries, readManifest } from './stored-manifests.ts'
 
 /** A user is waiting, and the publishers can be listed without the manifest. */
 const MANIFEST_MS_MAX = 2_000
@@ -110,15 +110,15 @@ async function sampleOf(
   }
 }
 
-/** Evenly spaced blocks, from the first to arrive (and be evicted) to the last. */
-export function spreadOf(entries: readonly Entry[]): Block[] {
+/** Evenly spaced blocks or their packs, from the first to arrive (and be evicted) to the last. */
+export function spreadOf(entries: readonly Entry[]): SizedBlob[] {
   const files = thinned(filesOf(entries).filter(({ sizeBytes }) => sizeBytes > 0)).sort((a, b) => a.mtimeMs - b.mtimeMs)
-  const count = files.reduce((sum, { sizeBytes }) => sum + blockCountOf(sizeBytes), 0)
+  const count = files.reduce((sum, file) => sum + blockCountOf(file), 0)
   return Array.from({ length: BLOCKS_SAMPLED }, (_, nth) => {
     let at = Math.round((nth * (count - 1)) / (BLOCKS_SAMPLED - 1))
     for (const file of files) {
-      if (at < blockCountOf(file.sizeBytes)) return blockAt(file, at)
-      at -= blockCountOf(file.sizeBytes)
+      if (at < blockCountOf(file)) return file.pack ?? blockAt(file, at)
+      at -= blockCountOf(file)
     }
     return []
   }).flat()

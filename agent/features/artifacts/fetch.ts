@@ -3,28 +3,16 @@
  * lists. What this node already has in that network is skipped, so an interrupted `get` resumes.
  */
 
-import { hash, randomUUID } from 'node:crypto'
+import { randomUUID } from 'node:crypto'
 import type { CID } from 'multiformats/cid'
 import {
   blobOf,
   type Digest,
-  decodeManifest,
   encodeManifest,
   MANIFEST_BYTES_MAX,
-  type Manifest,
   type NixArtifactBody,
-  type TreeManifest,
 } from '../../../protocols/artifact/artifact.ts'
-import {
-  allBlocksOf,
-  decodeTree,
-  type Entry,
-  filesOf,
-  pagesOf,
-  type SizedBlob,
-  totalBytesOf,
-} from '../../../protocols/artifact/tree.ts'
-import { WireError } from '../../../protocols/error.ts'
+import { filesOf, type SizedBlob, totalBytesOf } from '../../../protocols/artifact/tree.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { APP_BYTES_MAX } from '../../../protocols/run/app.ts'
 import { adviceIn } from '../../base/advice.ts'
@@ -34,7 +22,7 @@ import {
   type BlobFetcher,
   type BlobHolder,
   type BlobStore,
-  type Purpose,
+  type FetchOptions,
   type Sources,
   TEMPORARY_PIN,
 } from '../../engine/content/content.ts'
@@ -47,12 +35,14 @@ import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
 import type { OnProgress } from '../../tools/api/route.ts'
 import type { Artifact } from './artifacts.ts'
 import { askMembers, askPublisher } from './ask-publisher.ts'
+import type { Bases } from './bases.ts'
 import { networkForCid } from './by-cid.ts'
 import type { Catalog } from './catalog.ts'
 import { parseCid } from './cid-text.ts'
 import { type LocalCopies, reusableIn } from './local-copies.ts'
 import { partsOf } from './manifest-parts.ts'
 import { checkSize } from './stated-size.ts'
+import { distinctBlobsOf, readEntries, readManifest } from './stored-manifests.ts'
 import { UNKNOWN_STRANGER } from './strangers.ts'
 import { resolveVersion } from './versions.ts'
 
@@ -73,7 +63,7 @@ export type Fetched = {
 }
 
 /** The size where it is known, or a bound where it is not. */
-type Wanted = { digest: Digest; sizeBytes?: number; sizeBytesMax?: number; purpose?: Purpose | undefined }
+type Wanted = { digest: Digest } & Pick<FetchOptions, 'sizeBytes' | 'sizeBytesMax' | 'purpose' | 'base'>
 
 export type FetchArtifactDeps = {
   blobs: Pick<BlobStore, 'pin' | 'unpin' | 'sizeOf'>
@@ -84,6 +74,7 @@ export type FetchArtifactDeps = {
   network: string
   /** Peers of a network that may have an artifact and its parts, best first. */
   sources: (cid: CID, network: string, signal: AbortSignal) => Sources
+  bases?: Pick<Bases, 'of'>
   onProgress: OnProgress
   /** A pin reason that stays until the caller removes it. By default, blobs are pinned only during the fetch. */
   pin?: string
@@ -103,7 +94,7 @@ export type FetchArtifactDeps = {
 }
 
 export type FetchByRefDeps = {
-  catalog: Pick<Catalog, 'catalogs' | 'sources'>
+  catalog: Pick<Catalog, 'catalogs' | 'sources' | 'bases'>
   content: LocalCopies & Pick<Content, 'fetcher' | 'downloads' | 'pins'>
   networks: Pick<
     RunningNetworks,
@@ -143,7 +134,7 @@ export async function fetchByRef(
   signal: AbortSignal,
 ): Promise<FetchedArtifact> {
   const { catalog, content, networks, nix } = given
-  const { catalogs, sources } = catalog
+  const { catalogs, sources, bases } = catalog
   const { blobs, holdings, fetcher, downloads } = content
   // Anyone can list the hash of another network's content under another name.
   const named = (digest: Digest, what: string, network: string) => {
@@ -155,6 +146,7 @@ export async function fetchByRef(
     fetcher,
     downloads,
     sources,
+    bases,
     onProgress,
     named,
     isLazy,
@@ -385,10 +377,12 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
   ) => {
     const progress = new Progress(parts, onProgress ?? (() => undefined))
     const purpose = onProgress && { ...download, totalBytes: totalBytesOf(parts) }
+    const baseOf = deps.bases?.of(cid, deps.network)
     const fetchPart = async (part: Listed) => {
       const { digest, sizeBytes } = part
       note(digest, part.path ?? what)
-      await fetch({ digest, sizeBytes, purpose }, (doneBytes) => progress.update(part, doneBytes)).catch(failOn(part))
+      const wanted = { digest, sizeBytes, purpose, base: baseOf?.(part) }
+      await fetch(wanted, (doneBytes) => progress.update(part, doneBytes)).catch(failOn(part))
       progress.update(part, sizeBytes)
     }
     return eachBySize(parts, fetchPart, (error) => failed.abort(error))
@@ -420,7 +414,7 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
       const entries = await readEntries(deps.holdings, manifest, signal, (pages) => fetchAll(pages, what))
       const sizeBytes = totalBytesOf(filesOf(entries))
       checkSize(download.name, sizeBytes, deps.sizeBytes)
-      await fetchAll(await distinctBlocksOf(entries, signal), what, deps.onProgress)
+      await fetchAll(await distinctBlobsOf(entries, signal), what, deps.onProgress)
       return { type: 'folder', parts, tree: { sizeBytes, digests: [...pinned] } }
     }
     const parts = partsOf(manifest)
@@ -443,86 +437,6 @@ function failOn({ path }: Listed): (error: unknown) => never {
     const { code, message, next } = error
     throw new AgentError(code, `${path}: ${message}`, { cause: error, ...(next !== undefined && { next }) })
   }
-}
-
-/** @throws {AgentError} `corrupt` if the blob is not a manifest, which is the publisher's fault. */
-export async function readManifest(
-  holder: Pick<BlobHolder, 'open'>,
-  digest: Digest,
-  signal: AbortSignal,
-): Promise<Manifest> {
-  const bytes = await readWhole(holder, digest, signal)
-  try {
-    return decodeManifest(bytes)
-  } catch (cause) {
-    throw unusable(digest, cause)
-  }
-}
-
-/** The entries of a tree. `obtain` first brings its pages to the holder. @throws {AgentError} as readManifest */
-export async function readEntries(
-  holder: Pick<BlobHolder, 'open'>,
-  manifest: TreeManifest,
-  signal: AbortSignal,
-  obtain?: (pages: SizedBlob[]) => Promise<void>,
-): Promise<Entry[]> {
-  try {
-    return await decodeTree(manifest, async function* (pages) {
-      await obtain?.(pages)
-      for (const { digest } of pages) yield await readWhole(holder, digest, signal)
-    })
-  } catch (cause) {
-    if (!(cause instanceof WireError)) throw cause
-    throw new AgentError('corrupt', `not a valid folder: ${cause.message}`, { cause })
-  }
-}
-
-/** The blocks of all files, each once. */
-export async function distinctBlocksOf(entries: readonly Entry[], signal: AbortSignal): Promise<SizedBlob[]> {
-  const blocks = new Map<Digest, SizedBlob>()
-  await eachInSlices(allBlocksOf(entries), ({ digest, sizeBytes }) => blocks.set(digest, { digest, sizeBytes }), signal)
-  return [...blocks.values()]
-}
-
-/** A stored manifest and the blobs that it leads to, as far as this node can tell without fetching. */
-export async function listedBy(
-  holder: Pick<BlobStore, 'open' | 'has'>,
-  digest: Digest,
-  signal: AbortSignal,
-): Promise<Set<Digest>> {
-  const manifest = await readManifest(holder, digest, signal)
-  const parts = manifest.type === 'tree' ? pagesOf(manifest) : partsOf(manifest)
-  const listed = new Set([digest, ...parts.map((part) => part.digest)])
-  if (manifest.type === 'tree' && parts.every((page) => holder.has(page.digest))) {
-    const entries = await readEntries(holder, manifest, signal)
-    await eachInSlices(allBlocksOf(entries), (block) => listed.add(block.digest), signal)
-  }
-  return listed
-}
-
-export async function readWhole(
-  holder: Pick<BlobHolder, 'open'>,
-  digest: Digest,
-  signal: AbortSignal,
-): Promise<Uint8Array> {
-  const source = await holder.open(digest)
-  if (source === undefined) throw new AgentError('not-found', `the manifest ${digest} is not on this node`)
-  try {
-    if (source.sizeBytes > MANIFEST_BYTES_MAX) throw new RangeError(`it has ${source.sizeBytes} bytes`)
-    const bytes = Buffer.concat(await Array.fromAsync(source.read(0, source.sizeBytes, signal)))
-    if (hash('sha256', bytes) === digest) return bytes
-    source.reportCorrupt?.()
-    throw new Error('the stored copy did not match its hash; try again to fetch a new one')
-  } catch (cause) {
-    signal.throwIfAborted()
-    throw unusable(digest, cause)
-  } finally {
-    await source.close?.()
-  }
-}
-
-function unusable(digest: Digest, cause: unknown): AgentError {
-  return new AgentError('corrupt', `the manifest ${digest} cannot be used: ${reasonOf(cause)}`, { cause })
 }
 
 /** Parses a reference as a CID; undefined for names. @throws {AgentError} `usage` if the CID cannot be an artifact's. */

@@ -8,7 +8,7 @@ import type { RunningNetworks } from '../../engine/networks/running-networks.ts'
 import { type Route, route } from '../../tools/api/route.ts'
 import { count, networkRef, ref } from '../../tools/api/schemas.ts'
 import type { Catalog } from './catalog.ts'
-import { readEntries, readManifest } from './fetch.ts'
+import { readEntries, readManifest } from './stored-manifests.ts'
 
 const PATHS_MAX = 20
 const WORDS_LENGTH_MAX = 256

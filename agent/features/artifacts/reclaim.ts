@@ -5,7 +5,7 @@ import { PUBLICATION_PIN, publicationKey } from '../../engine/content/publicatio
 import type { Blobs } from '../../engine/content/store/blobs.ts'
 import type { Network } from '../../engine/networks/network.ts'
 import { ARTIFACT_KIND, type Artifacts } from './artifacts.ts'
-import { listedBy } from './fetch.ts'
+import { listedBy } from './stored-manifests.ts'
 
 /** Pins the content of each record again, and resumes its renewal. Content that is no longer here was withdrawn, and stays so. */
 export async function reclaim(

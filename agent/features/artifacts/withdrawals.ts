@@ -8,7 +8,7 @@ import { eachInSlices } from '../../base/slices.ts'
 import type { Content } from '../../engine/content/start.ts'
 import type { Network } from '../../engine/networks/network.ts'
 import { ARTIFACT_KIND, type Artifacts, bodyOf } from './artifacts.ts'
-import { listedBy } from './fetch.ts'
+import { listedBy } from './stored-manifests.ts'
 import type { EarlierBlobs } from './versions.ts'
 
 type Deps = {

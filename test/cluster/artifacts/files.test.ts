@@ -329,7 +329,7 @@ describe('what a peer wrote', () => {
     const blocks = evil.hold(Buffer.alloc(MIB)).repeat(3)
     const { manifest, pages } = encodeTree([
       { type: 'directory', path: '', mtimeMs: 0, mode: 0o755 },
-      { type: 'file', path: 'f', mtimeMs: 0, mode: 0o644, sizeBytes: 3 * MIB, blocks },
+      { type: 'file', path: 'f', mtimeMs: 0, mode: 0o644, sizeBytes: 3 * MIB, blocks, lengths: [MIB, MIB, MIB] },
     ])
     for (const bytes of [manifest, ...pages]) evil.hold(bytes)
     evil.announce('notes', { type: 'folder', cid: manifestCid(manifest), sizeBytes: 100, description: '' })

@@ -17,6 +17,7 @@ import { layoutNar } from '../../../protocols/nar/write.ts'
 import { run as type } from '../../agent/tools/cli/capture.ts'
 import { type RealAgent, run, until } from '../../support/agents.ts'
 import { needs } from '../../support/needs.ts'
+import { seededBytes } from '../../support/seeded-bytes.ts'
 import { findsNamed, invite, joinWith, Lab, refuses, says } from '../members.ts'
 
 const MIB = 2 ** 20
@@ -92,7 +93,7 @@ describe('a folder', () => {
   })
 
   it('keeps modes and times, sends only changes, spares local edits, and has versions', async () => {
-    const large = randomBytes(3 * MIB)
+    const large = seededBytes(3_000_000)
     const folder = write(lab.path('docs'), {
       'music/sonata.flac': large,
       'old.txt': 'old',
@@ -113,14 +114,14 @@ describe('a folder', () => {
     write(join(to, 'docs'), { 'both.txt': 'mine', own: 'own' })
     write(folder, { 'music/sonata.flac': large.fill(0, MIB, MIB + 9), 'both.txt': 'two' })
     fs.rmSync(join(folder, 'gone'))
-    expect((await publish(folder)).copiedBytes).toBe(MIB + 3)
+    expect((await publish(folder)).copiedBytes).toBe(602_980 + 3)
     expect(await refuses(laptop, 'get', 'docs', '--to', to)).toContain('Add --update')
     await laptop.client.post('gc', { all: true, dryRun: false })
     const before = (await laptop.status()).content.fetchedBytes
     const { stdout, stderr } = await laptop.run('get', 'docs', '--to', to, '--update')
-    expect(stdout).toContain('2 added or changed, 1 removed, 1.0 MiB received')
+    expect(stdout).toContain('2 added or changed, 1 removed, 589 KiB received')
     expect(stderr).toContain('Kept your version of both.txt as both.local-1.txt')
-    expect((await laptop.status()).content.fetchedBytes - before).toBeLessThan(1.1 * MIB)
+    expect((await laptop.status()).content.fetchedBytes - before).toBeLessThan(0.6 * MIB)
     expect(fs.readdirSync(join(to, 'docs'))).toEqual(['both.local-1.txt', 'both.txt', 'music', 'old.txt', 'own'])
     expect(large.equals(fs.readFileSync(join(to, 'docs/music/sonata.flac')))).toBe(true)
 

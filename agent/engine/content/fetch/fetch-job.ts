@@ -445,15 +445,16 @@ export class FetchJob {
     using held = new DisposableStack()
     try {
       const isSmall = WholeBlobs.isSmall(this.sizeBytes)
-      if (!isSmall) await this.#takeSlots(run, held)
+      if (!isSmall || this.#init.terms.base) await this.#takeSlots(run, held)
       run.signal.throwIfAborted()
       const { peerId } = run.source
       const { laggards, limits } = this.#init
       run.askedMs = performance.now()
       if (this.#isStranger(peerId))
         held.adopt(run.askedMs, (sinceMs) => laggards.judge(peerId, sinceMs, run.gaveBytes, limits.hasteMs))
+      if (await this.#fetchWhole(run)) return
       if (isSmall) await this.#fetchSmall(run)
-      else if (!(await this.#fetchOverBulk(run))) await this.#fetchFrom(run)
+      else await this.#fetchFrom(run)
     } catch (error) {
       if (signal.aborted) return
       if (error instanceof AgentError && error.code === 'limit' && this.sizeBytes === undefined) this.#noRoom = error
@@ -506,27 +507,32 @@ export class FetchJob {
     this.#cameWhole(run, sizeBytes, false)
   }
 
-  /** @returns false if the blob must be fetched piece by piece. */
-  async #fetchOverBulk(run: Run): Promise<boolean> {
-    const { peerId } = run.source
+  /** Tries a difference, and then a bulk connection. @returns false if the blob must be fetched on a stream. */
+  async #fetchWhole(run: Run): Promise<boolean> {
     if (this.#filling.partial !== undefined) return false
+    const { peerId, patienceMs } = run.source
     const { sizeBytes = 0 } = this
-    const { whole, terms } = this.#init
-    const { moreBytes = 0 } = terms
+    const { whole, deltas, terms } = this.#init
+    const { moreBytes = 0, base } = terms
+    const blob = { ...this.#fetching, peerId, sizeBytes, moreBytes, patienceMs, grace: () => this.#grace(run) }
+    let isHere = false
     this.#askedWhole++
-    if (!(await whole.fetchOverBulk({ ...this.#fetching, peerId, sizeBytes, moreBytes }, this.#stopping.signal))) {
-      this.#askedWhole--
-      return false
+    try {
+      const deltaBytes = base && (await deltas.fetch(blob, base, run.signal))
+      isHere = deltaBytes !== undefined || (await whole.fetchOverBulk(blob, this.#stopping.signal))
+      if (isHere) this.#cameWhole(run, deltaBytes ?? sizeBytes, deltaBytes === undefined)
+      return isHere
+    } finally {
+      if (!isHere) this.#askedWhole--
     }
-    this.#cameWhole(run, sizeBytes, true)
-    return true
   }
 
-  #cameWhole(run: Run, sizeBytes: number, isBulk: boolean): void {
+  #cameWhole(run: Run, receivedBytes: number, isBulk: boolean): void {
     const { peerId } = run.source
-    run.gaveBytes += sizeBytes
+    const { sizeBytes = 0 } = this
+    run.gaveBytes += receivedBytes
     this.#init.laggards.noteAnswer(peerId, this.network)
-    this.#received(peerId, sizeBytes, isBulk)
+    this.#received(peerId, receivedBytes, isBulk)
     this.#waiters.tellProgress(sizeBytes, sizeBytes)
     this.#isWhole = true
   }

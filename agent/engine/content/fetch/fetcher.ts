@@ -33,6 +33,7 @@ import type { PartialBlob } from '../store/partial-blob.ts'
 import { Bans } from './bans.ts'
 import { HASTE_MS } from './candidates.ts'
 import { Deliveries } from './deliveries.ts'
+import { Deltas } from './deltas.ts'
 import { FetchJob } from './fetch-job.ts'
 import type { JobLimits } from './job-init.ts'
 import { Laggards } from './laggards.ts'
@@ -100,6 +101,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #deliveries: Deliveries
   readonly #sessions: PieceSessions
   readonly #whole: WholeBlobs
+  readonly #deltas: Deltas
   #isStopped = false
   #fetchedBytes = 0
   #bulkBytes = 0
@@ -120,6 +122,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     this.#sessions = new PieceSessions(init.streams, init.bulk, this.#deliveries)
     const { blobs, bulk } = init
     this.#whole = new WholeBlobs({ blobs, sessions: this.#sessions, bulk, openMs: this.#limits.openMs })
+    this.#deltas = new Deltas({ blobs, sessions: this.#sessions, limits: this.#limits })
   }
 
   /** Bytes of pieces received since the start. */
@@ -315,6 +318,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       sessions: this.#sessions,
       deliveries: this.#deliveries,
       whole: this.#whole,
+      deltas: this.#deltas,
       slots: this.#slots.of(network),
       strangers: this.#strangers,
       reach: this.#init.reach ?? (async () => undefined),

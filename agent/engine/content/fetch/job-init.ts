@@ -5,6 +5,7 @@ import type { Slots, SlotsByPeer } from '../../../base/slots.ts'
 import type { FetchOptions } from '../content.ts'
 import type { Blobs } from '../store/blobs.ts'
 import type { Deliveries } from './deliveries.ts'
+import type { Deltas } from './deltas.ts'
 import type { Laggards } from './laggards.ts'
 import type { PieceSessions } from './piece-sessions.ts'
 import type { SignedList } from './statements.ts'
@@ -28,7 +29,15 @@ export type FetchJobInit = {
   digest: Digest
   terms: Pick<
     FetchOptions,
-    'network' | 'repository' | 'isPrivate' | 'sizeBytes' | 'sizeBytesMax' | 'moreBytes' | 'hasteMs' | 'isUnrequested'
+    | 'network'
+    | 'repository'
+    | 'isPrivate'
+    | 'sizeBytes'
+    | 'sizeBytesMax'
+    | 'moreBytes'
+    | 'hasteMs'
+    | 'isUnrequested'
+    | 'base'
   >
   /** This node's peer id, which identifies it to all other leechers. */
   self: string
@@ -38,6 +47,7 @@ export type FetchJobInit = {
   sessions: PieceSessions
   deliveries: Deliveries
   whole: WholeBlobs
+  deltas: Deltas
   slots: SlotsByPeer
   /** Instead of `slots`. One of `longLists` is held while a long piece list is read and judged. */
   strangers: { byPeer: SlotsByPeer; streams: Slots; longLists: Slots }

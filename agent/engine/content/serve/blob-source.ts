@@ -9,8 +9,11 @@
 
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../../../protocols/hex.ts'
+import { encodeDelta } from '../../../../protocols/pieces/delta.ts'
 import {
   type BlobUse,
+  type Bytes,
+  type DeltaRequest,
   getRange,
   type Holding,
   type PieceHashes,
@@ -125,7 +128,7 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     signal: AbortSignal,
     network: Network,
     use: BlobUse = {},
-  ): Promise<{ lengthBytes: number; chunks: AsyncIterable<Uint8Array> } | Refused> {
+  ): Promise<Bytes | Refused> {
     const found = await this.#take(digest, network, use)
     if (!found) return this.#refusal(digest, network, use)
     const held = 'part' in found ? { part: found.part, list: found.part.list } : found
@@ -143,6 +146,24 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     if (!pieces) return { error: 'absent' }
     const chunks = this.#init.give({ digest: hexOf(digest), network: networkId(network), from, pieces })
     return { lengthBytes: range.lengthBytes, chunks }
+  }
+
+  /** Only for members, since it costs more CPU time than `get`. The pieces are not verified: on a mismatch, the peer uses `get`. */
+  async delta(request: DeltaRequest, signal: AbortSignal): Promise<Bytes | Refused> {
+    const { digest, from, count, base, network, op: _op, ...use } = request
+    const id = networkId(network)
+    if (id === OPEN_NETWORK_ID || this.#init.isUnchecked) return { error: 'unknown' }
+    const found = await this.#take(digest, network, use)
+    if (!found || 'part' in found) return this.#refusal(digest, network, use)
+    const range = getRange(found.whole.sizeBytes, from, count)
+    if (!range) return { error: 'range' }
+    if (this.#init.isBusy()) return { error: 'busy' }
+    const source = await this.#sourceOf(found.whole, id)
+    if (!source) return { error: 'absent' }
+    const bytes = Buffer.concat(await Array.fromAsync(source.read(range.offset, range.lengthBytes, signal)))
+    const delta = await encodeDelta(bytes, base)
+    const chunks = this.#init.give({ digest: hexOf(digest), network: id, from, pieces: copiedPieces(delta) })
+    return { lengthBytes: delta.byteLength, chunks }
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -272,6 +293,11 @@ async function openCharged(
     close: async () => await source.close?.(),
     reportCorrupt: () => source.reportCorrupt?.(),
   }
+}
+
+/** Each piece has its own buffer, because sending frees it. */
+async function* copiedPieces(bytes: Uint8Array): AsyncIterable<Uint8Array> {
+  for (let at = 0; at < bytes.byteLength; at += PIECE_BYTES) yield new Uint8Array(bytes.subarray(at, at + PIECE_BYTES))
 }
 
 /** Yields pieces of a partial blob. */

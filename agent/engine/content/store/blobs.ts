@@ -17,7 +17,7 @@
  */
 
 import { existsSync, mkdirSync, rmSync, statSync } from 'node:fs'
-import { type FileHandle, open, rename, rm } from 'node:fs/promises'
+import { type FileHandle, open, rename, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
 import { BLOB_BYTES_MAX, PieceHasher } from '../../../../protocols/pieces/tree.ts'
@@ -206,7 +206,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
         hasher.update(chunk)
         const admitted = expected && this.#expected.get(expected)
         if (admitted) admitted.writtenBytes = hasher.sizeBytes
-        await writeAll(file, chunk)
+        await file.appendFile(chunk)
       }
       signal.throwIfAborted()
       if (download) this.#downloads.delete(download)
@@ -228,11 +228,11 @@ export class Blobs implements BlobStore, AsyncDisposable {
   }
 
   /**
-   * Stores a refetchable blob that `write` puts into a new file and verifies. The file is discarded if `write` fails or
-   * the signal fires first. It counts against the quota only once it is complete, so it must be small.
+   * Stores a blob that `write` puts into a new file and verifies; with a `network`, it is synced later. The file is
+   * discarded if `write` fails or the signal fires first. It counts against the quota only once complete, so it must be small.
    */
   async takeIn(
-    blob: Fetching & { sizeBytes: number },
+    blob: Arrival & { digest: Digest; sizeBytes: number; network?: string },
     signal: AbortSignal,
     write: (path: string) => Promise<void>,
   ): Promise<void> {
@@ -246,7 +246,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
       await untilAborted(writing, signal, cancelled)
       this.takeRoom(sizeBytes, sizeBytes, blob)
       takenBytes = sizeBytes
-      await this.adopt(path, { digest, sizeBytes }, { network, isLate: true })
+      await this.adopt(path, { digest, sizeBytes }, network === undefined ? {} : { network, isLate: true })
     } catch (cause) {
       // Remove it once writing has stopped, or else at the next start.
       void Promise.allSettled([writing]).then(() => rm(path, { force: true }).catch(() => undefined))
@@ -254,6 +254,16 @@ export class Blobs implements BlobStore, AsyncDisposable {
     } finally {
       this.giveRoom(takenBytes)
     }
+  }
+
+  /** As `takeIn`, for bytes that the caller has verified. */
+  async put(
+    blob: Arrival & { digest: Digest; network?: string },
+    bytes: Uint8Array,
+    signal: AbortSignal,
+  ): Promise<void> {
+    const write = (path: string) => writeFile(path, bytes, { flag: 'wx', mode: 0o600 })
+    await this.takeIn({ ...blob, sizeBytes: bytes.byteLength }, signal, write)
   }
 
   pin(digest: Digest, reason: string): void {
@@ -687,8 +697,4 @@ export class Blobs implements BlobStore, AsyncDisposable {
     rmSync(this.pathOf(digest), { force: true })
     this.#holds.noteDeleted(digest)
   }
-}
-
-async function writeAll(file: FileHandle, bytes: Uint8Array): Promise<void> {
-  for (let at = 0; at < bytes.byteLength;) at += (await file.write(bytes, at)).bytesWritten
 }

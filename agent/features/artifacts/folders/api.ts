@@ -3,6 +3,7 @@
  * blobs with the agent by their digests.
  *
  * To publish, a client opens a source (GET), answers its requests (POST), and then names the manifest in `folders`.
+ * Blobs that it has just read can go to `folders/copy` first, so that it need not read them again.
  */
 import { z } from 'zod'
 import { totalBytesOf } from '../../../../protocols/artifact/tree.ts'
@@ -11,7 +12,11 @@ import {
   type BatchRequest,
   batchRequest,
   type CheckRequest,
+  type CheckResult,
+  type CopyRequest,
   checkRequest,
+  checkResult,
+  copyRequest,
   type FolderRequest,
   type FolderResult,
   folderEvent,
@@ -22,9 +27,10 @@ import {
 } from './schemas.ts'
 
 type FolderApi = {
-  check(request: CheckRequest): { network: string }
+  check(request: CheckRequest): CheckResult
   openSource(emit: (line: SourceLine) => void, signal: AbortSignal): Promise<void>
   answer(source: string, answers: AsyncIterable<Uint8Array>): Promise<void>
+  copy(request: CopyRequest, blobs: AsyncIterable<Uint8Array>, signal: AbortSignal): Promise<void>
   publish(request: FolderRequest, onProgress: OnProgress, signal: AbortSignal): Promise<FolderResult>
 }
 
@@ -38,7 +44,7 @@ export function folderRoutes(
       path: 'folders/check',
       summary: 'Check the name, network and size of a folder before reading it',
       input: checkRequest,
-      reply: z.object({ network: z.string() }),
+      reply: checkResult,
       handle: ({ input }) => api.check(input),
     }),
     route({
@@ -60,6 +66,15 @@ export function folderRoutes(
     }),
     route({
       method: 'POST',
+      path: 'folders/copy',
+      summary: 'Store blobs of a source before they are requested: each is a 32-bit big-endian length, then the blob',
+      takes: 'query and bytes',
+      input: copyRequest,
+      reply: z.object({}),
+      handle: ({ input, upload, signal }) => api.copy(input, upload, signal).then(() => ({})),
+    }),
+    route({
+      method: 'POST',
       path: 'folders',
       summary: 'Publish a folder from a source; streams JSON lines that end with `done` or `error`',
       input: folderRequest,
@@ -72,7 +87,7 @@ export function folderRoutes(
     route({
       method: 'POST',
       path: 'folders/blobs',
-      summary: 'Download pages or blocks of a folder, concatenated; missing ones are fetched from peers',
+      summary: 'Download pages, blocks or packs of a folder, concatenated; missing ones are fetched from peers',
       input: batchRequest,
       answers: 'bytes',
       handle: async ({ input, signal }) => {

@@ -1,8 +1,8 @@
 /**
- * Publishes folders from their sources. The list of files is always stored. The files' blocks are either copied, unless they are stored
+ * Publishes folders from their sources. The list of files is always stored. The files' blocks and packs are either copied, unless they are stored
  * already, or served in place for as long as the source stays open.
  */
-import { randomUUID } from 'node:crypto'
+import { hash, randomUUID } from 'node:crypto'
 import { once } from 'node:events'
 import { blobOf, type Digest, manifestCid } from '../../../../protocols/artifact/artifact.ts'
 import {
@@ -26,12 +26,13 @@ import type { Artifact } from '../artifacts.ts'
 import type { Catalog } from '../catalog.ts'
 import { networkToPublish } from '../destination.ts'
 import { viewOf } from '../feature.ts'
-import { distinctBlocksOf, eachAtOnce, readEntries, readManifest } from '../fetch.ts'
+import { eachAtOnce } from '../fetch.ts'
+import { distinctBlobsOf, readEntries, readManifest } from '../stored-manifests.ts'
 import { checkName, checkRoom } from '../upload.ts'
 import { fileWordsOf } from './file-words.ts'
 import type { InPlace } from './in-place.ts'
-import type { CheckRequest, FolderRequest, FolderResult, SourceLine } from './schemas.ts'
-import { Source } from './source.ts'
+import type { CheckRequest, CheckResult, CopyRequest, FolderRequest, FolderResult, SourceLine } from './schemas.ts'
+import { blobsIn, Source } from './source.ts'
 
 /** Each takes two of the local API's connections. */
 const SOURCES_MAX = 32
@@ -70,11 +71,12 @@ export class Folders {
   }
 
   /** Compares with the whole quota, because it is not yet known how much of the folder is stored already. */
-  check({ name, network, copyBytes }: CheckRequest): { network: string } {
+  check({ name, network, copyBytes }: CheckRequest): CheckResult {
     const chosen = networkToPublish(this.#deps.networks, network)
     checkName(name)
-    checkRoom(name, copyBytes, { ...this.#deps.content.blobs.stats, keptBytes: 0 }, NO_ROOM)
-    return { network: chosen.name }
+    const { stats, index } = this.#deps.content.blobs
+    checkRoom(name, copyBytes, { ...stats, keptBytes: 0 }, NO_ROOM)
+    return { network: chosen.name, hasRoom: copyBytes + index.pinnedBytes() <= stats.quotaBytes }
   }
 
   /** Runs until the source closes, and throws the reason. */
@@ -100,6 +102,26 @@ export class Folders {
     await this.#source(id).receive(answers)
   }
 
+  /** Stores blobs that the source sends while it reads the folder. */
+  async copy({ source: id, name }: CopyRequest, stream: AsyncIterable<Uint8Array>, signal: AbortSignal): Promise<void> {
+    const { blobs } = this.#deps.content
+    const source = this.#source(id)
+    const seen = new Set<Digest>()
+    const sent = blobsIn(stream)
+    await eachAtOnce(Array<null>(COPIES_AT_ONCE).fill(null), COPIES_AT_ONCE, async () => {
+      for await (const bytes of sent) {
+        source.closed.throwIfAborted()
+        const digest = hash('sha256', bytes)
+        if (seen.has(digest)) continue
+        seen.add(digest)
+        source.held.defer(blobs.hold(digest))
+        if (blobs.has(digest)) continue
+        await this.#store(digest, bytes, { name, signal })
+        source.copiedBytes += bytes.byteLength
+      }
+    })
+  }
+
   async publish(request: FolderRequest, onProgress: OnProgress, signal: AbortSignal): Promise<FolderResult> {
     const { networks, content, catalog, inPlace } = this.#deps
     const { blobs } = content
@@ -116,9 +138,10 @@ export class Folders {
         next: 'Check that its disk is mounted. If it is meant to be empty, publish it once without --follow.',
       })
     }
-    const blocks = await distinctBlocksOf(entries, signal)
+    const blocks = await distinctBlobsOf(entries, signal)
     const copied = request.inPlace ? [] : blocks
-    const copiedBytes = totalBytesOf(copied.filter(({ digest }) => !blobs.has(digest)))
+    const missingBytes = totalBytesOf(copied.filter(({ digest }) => !blobs.has(digest)))
+    const copiedBytes = source.copiedBytes + missingBytes
     checkRoom(name, copiedBytes, { ...blobs.stats, keptBytes: blobs.index.pinnedBytes() }, NO_ROOM)
     await this.#copy(copied, copying, onProgress)
     const removed = await this.#removedSince(catalog.artifacts.of(network).ownNamed(name), entries, signal)
@@ -192,8 +215,7 @@ export class Folders {
     const { held, signal } = copying
     held.defer(blobs.hold(digest))
     const encoded = await readFrom(copying, digest)
-    await blobs.write(digest, [encoded], signal)
-    blobs.index.notes.name(digest, copying.name + FOLDER_MARK)
+    await this.#store(digest, encoded, copying)
     const manifest = await readManifest(blobs, digest, signal)
     if (manifest.type !== 'tree') throw new AgentError('usage', 'the manifest is not a tree')
     const entries = await readEntries(blobs, manifest, signal, (pages) => this.#copy(pages, copying))
@@ -207,11 +229,17 @@ export class Folders {
     const totalBytes = totalBytesOf(missing)
     let doneBytes = 0
     await eachAtOnce(missing, COPIES_AT_ONCE, async ({ digest, sizeBytes }) => {
-      await blobs.write(digest, [await readFrom(copying, digest)], copying.signal)
-      blobs.index.notes.name(digest, copying.name + FOLDER_MARK)
+      await this.#store(digest, await readFrom(copying, digest), copying)
       doneBytes += sizeBytes
       onProgress?.(doneBytes, totalBytes)
     })
+  }
+
+  /** The bytes must have been verified. */
+  async #store(digest: Digest, bytes: Uint8Array, { name, signal }: Pick<Copying, 'name' | 'signal'>): Promise<void> {
+    const { blobs } = this.#deps.content
+    await blobs.put({ digest }, bytes, signal)
+    blobs.index.notes.name(digest, name + FOLDER_MARK)
   }
 }
 

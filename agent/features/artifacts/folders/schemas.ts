@@ -1,6 +1,7 @@
 /** Requests and replies of the local API for folders. */
 import { z } from 'zod'
-import { BLOCK_BYTES_MAX, totalBytesOf } from '../../../../protocols/artifact/tree.ts'
+import { BLOCK_BYTES_MAX } from '../../../../protocols/artifact/blocks.ts'
+import { totalBytesOf } from '../../../../protocols/artifact/tree.ts'
 import { count, networkRef, progressEvents, ref } from '../../../tools/api/schemas.ts'
 import { digest, naming, publishResult } from '../schemas.ts'
 
@@ -15,6 +16,12 @@ export type SourceLine = z.infer<typeof sourceLine>
 
 export const checkRequest = z.strictObject({ ...naming, copyBytes: count })
 export type CheckRequest = z.infer<typeof checkRequest>
+/** `hasRoom`: the whole folder fits beside what is pinned, so its blobs may be sent before the agent requests them. */
+export const checkResult = z.object({ network: z.string(), hasRoom: z.boolean() })
+export type CheckResult = z.infer<typeof checkResult>
+
+export const copyRequest = z.strictObject({ source, name: naming.name })
+export type CopyRequest = z.infer<typeof copyRequest>
 
 /** With `inPlace`, file contents are not stored but read from the source, for as long as it stays open. */
 export const folderRequest = z.strictObject({ ...naming, source, manifest: digest, inPlace: z.boolean() })

@@ -31,10 +31,12 @@ async function fetchBatch(request: BatchRequest, deps: FoldersDeps, signal: Abor
   const purpose = download && { key: download.id, name, totalBytes: download.totalBytes }
   // A publisher's record chose the CID, not the user.
   const isReusable = reusableIn(content, network, publisher === undefined ? cidIn(cid) : undefined)
+  const baseOf = catalog.bases.of(cid, network)
   const read = async ({ digest, sizeBytes }: SizedBlob) => {
     const evenIfHere = !isReusable(digest)
     const sources = () => catalog.sources(cid, network, signal, publisher)
-    const options = () => ({ network, sizeBytes, moreBytes, purpose, signal, evenIfHere, sources: sources() })
+    const terms = { network, sizeBytes, moreBytes, purpose, signal, evenIfHere, base: baseOf({ digest, sizeBytes }) }
+    const options = () => ({ ...terms, sources: sources() })
     const here = evenIfHere ? undefined : await content.holdings.open(digest)
     if (here && purpose) content.downloads.skip(purpose, network, sizeBytes)
     const source = here ?? (await fetchBlob(content, digest, name, options))

@@ -2,7 +2,7 @@
 import { hash } from 'node:crypto'
 import { expect, onTestFinished, test, vi } from 'vitest'
 import { spreadOf } from '../../../../agent/features/artifacts/copies.ts'
-import { distinctBlocksOf } from '../../../../agent/features/artifacts/fetch.ts'
+import { distinctBlobsOf } from '../../../../agent/features/artifacts/stored-manifests.ts'
 import { Storage, type StorageDeps } from '../../../../agent/features/storage/storage.ts'
 import { manifestCid } from '../../../../protocols/artifact/artifact.ts'
 import { encodeTree, type FileEntry } from '../../../../protocols/artifact/tree.ts'
@@ -13,7 +13,8 @@ const digestAt = (nth: number) => hash('sha256', String(nth))
 
 function fileOf(first: number, count: number, mtimeMs = 0): FileEntry {
   const blocks = Array.from({ length: count }, (_, at) => digestAt(first + at)).join('')
-  return { type: 'file', path: `f${first}`, mode: 0o644, mtimeMs, sizeBytes: count * 2 ** 20, blocks }
+  const lengths = Array(count).fill(2 ** 20)
+  return { type: 'file', path: `f${first}`, mode: 0o644, mtimeMs, sizeBytes: count * 2 ** 20, blocks, lengths }
 }
 
 /** Makes each step seem to take a millisecond. */
@@ -25,10 +26,10 @@ function slowSteps(): void {
 
 test('collecting blocks lets other work run, even within one file, and can be cancelled', async () => {
   slowSteps()
-  expect(await distinctBlocksOf([fileOf(0, 20), fileOf(10, 20)], never)).toHaveLength(30)
+  expect(await distinctBlobsOf([fileOf(0, 20), fileOf(10, 20)], never)).toHaveLength(30)
   const user = new AbortController()
   setImmediate(() => user.abort(new Error('enough')))
-  await expect(distinctBlocksOf([fileOf(0, 100)], user.signal)).rejects.toThrow('enough')
+  await expect(distinctBlobsOf([fileOf(0, 100)], user.signal)).rejects.toThrow('enough')
 })
 
 test('a sample is evenly spaced, and builds no other blocks', () => {

@@ -1,8 +1,3 @@
-/**
- * Access to the files below one directory that never follows a symbolic link, even one that another user swaps in meanwhile. Node has no
- * openat(), so each step goes through /proc/self/fd. Paths are relative, in the form of protocols/artifact/tree.ts.
- */
-import { hash } from 'node:crypto'
 import {
   closeSync,
   constants,
@@ -12,7 +7,6 @@ import {
   mkdirSync,
   openSync,
   type ReadStream,
-  read,
   readdirSync,
   readlinkSync,
   renameSync,
@@ -21,8 +15,7 @@ import {
   unlinkSync,
 } from 'node:fs'
 import { join } from 'node:path'
-import { promisify } from 'node:util'
-import { type Block, blockBytesOf, pathText } from '../../../../../protocols/artifact/tree.ts'
+import { pathText } from '../../../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../../../base/error.ts'
 import { O_PATH } from '../../../../linux/files/exact-path.ts'
 import { errorAt } from '../../../../linux/files/held-path.ts'
@@ -31,15 +24,13 @@ import { errorAt } from '../../../../linux/files/held-path.ts'
 const READING = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK | constants.O_NOCTTY
 const ENTERING = READING | constants.O_DIRECTORY
 
-const readAt = promisify(read)
-
-/** `bytes` is valid only during the call. */
-export type OnBlock = (bytes: Uint8Array, digest: string) => void
-
 export class Directory implements Disposable {
   readonly path: string
   readonly #fd: number
   readonly #created = new Set<string>()
+  #keepers = 0
+  /** The parent of the entry that was used last, while `keepOpen` is in force. */
+  #kept: { path: string; fd: number } | undefined
 
   /** `path` is absolute and contains no links. */
   constructor(path: string, fd = openByPath(path)) {
@@ -53,20 +44,25 @@ export class Directory implements Disposable {
 
   /** Calls `work` with a name for the entry, valid during the call. `work` must not follow a link at the entry itself. */
   at<T>(path: string, work: (name: Buffer) => T): T {
-    const names = path.split('/')
-    let fd = this.#fd
-    const nameOf = (name: string) => Buffer.from(`/proc/self/fd/${fd}/${name}`, 'latin1')
+    const slash = path.lastIndexOf('/')
+    let parent: { path: string; fd: number } | undefined
     try {
-      for (const name of names.slice(0, -1)) {
-        const inner = openSync(nameOf(name), ENTERING)
-        if (fd !== this.#fd) closeSync(fd)
-        fd = inner
-      }
-      return work(nameOf(names.at(-1) || '.'))
+      parent = slash < 0 ? undefined : this.#take(path.slice(0, slash))
+      return work(nameIn(parent?.fd ?? this.#fd, path.slice(slash + 1) || '.'))
     } catch (error) {
       throw errorAt(join(this.path, pathText(path)), error)
     } finally {
-      if (fd !== this.#fd) closeSync(fd)
+      this.#keep(parent)
+    }
+  }
+
+  /** Until the result is disposed, consecutive calls for entries of one subdirectory open it only once, even if it is moved meanwhile. */
+  keepOpen(): Disposable {
+    this.#keepers++
+    return {
+      [Symbol.dispose]: () => {
+        if (--this.#keepers === 0) this.#keep(undefined)
+      },
     }
   }
 
@@ -83,7 +79,18 @@ export class Directory implements Disposable {
   }
 
   rename(from: string, to: string): void {
-    this.at(to, (target) => this.at(from, (source) => renameSync(source, target)))
+    const slash = to.lastIndexOf('/') + 1
+    const isBeside = from.lastIndexOf('/') + 1 === slash && from.startsWith(to.slice(0, slash))
+    this.at(to, (target) => {
+      if (!isBeside) return this.at(from, (source) => renameSync(source, target))
+      const parent = target.subarray(0, target.lastIndexOf('/') + 1)
+      renameSync(Buffer.concat([parent, Buffer.from(from.slice(slash), 'latin1')]), target)
+    })
+  }
+
+  /** Removes anything but a directory, if it exists. */
+  unlink(path: string): void {
+    if (this.stat(path)?.isDirectory() === false) unlessGone(() => this.at(path, unlinkSync))
   }
 
   target(path: string): string {
@@ -122,35 +129,39 @@ export class Directory implements Disposable {
     unlessGone(() => this.at(path, (name) => removeTree(name, mayEnter)))
   }
 
-  /** The digests of a file's blocks; undefined unless the file matches `stats` throughout. */
-  async hash(path: string, stats: Stats, onBlock: OnBlock): Promise<string | undefined> {
-    using file = unlessGone(() => this.open(path))
-    if (file === undefined) return undefined
-    const isSame = () => stampOf(fstatSync(file.fd)) === stampOf(stats)
-    const buffer = Buffer.allocUnsafe(Math.min(stats.size, blockBytesOf(stats.size)))
-    const digests: string[] = []
-    for (let offset = 0; offset < stats.size; offset += buffer.byteLength) {
-      const block = buffer.subarray(0, stats.size - offset)
-      if (!isSame() || !(await fill(file.fd, block, offset))) return undefined
-      const digest = hash('sha256', block)
-      digests.push(digest)
-      onBlock(block, digest)
+  #take(path: string): { path: string; fd: number } {
+    const kept = this.#kept
+    if (kept?.path === path) {
+      this.#kept = undefined
+      return kept
     }
-    return isSame() ? digests.join('') : undefined
+    let fd = this.#fd
+    for (const name of path.split('/')) {
+      const outer = fd
+      try {
+        fd = openSync(nameIn(outer, name), ENTERING)
+      } finally {
+        if (outer !== this.#fd) closeSync(outer)
+      }
+    }
+    return { path, fd }
   }
 
-  /** Undefined if the file no longer has this block. */
-  async block(path: string, { digest, offset, sizeBytes }: Block): Promise<Uint8Array | undefined> {
-    using file = unlessGone(() => this.open(path))
-    if (file === undefined || !fstatSync(file.fd).isFile()) return undefined
-    const bytes = Buffer.allocUnsafe(sizeBytes)
-    return (await fill(file.fd, bytes, offset)) && hash('sha256', bytes) === digest ? bytes : undefined
+  #keep(parent: { path: string; fd: number } | undefined): void {
+    if (this.#kept) closeSync(this.#kept.fd)
+    this.#kept = this.#keepers > 0 ? parent : undefined
+    if (parent && !this.#kept) closeSync(parent.fd)
   }
 }
 
 /** Changes whenever the file does. */
 export function stampOf({ ino, size, mtimeMs, ctimeMs }: Stats): string {
   return `${ino} ${size} ${mtimeMs} ${ctimeMs}`
+}
+
+/** Whether both have the same stamp. */
+export function isSameFile(a: Stats, b: Stats): boolean {
+  return a.ino === b.ino && a.size === b.size && a.mtimeMs === b.mtimeMs && a.ctimeMs === b.ctimeMs
 }
 
 /** Undefined if the entry was removed, or it or a parent was replaced by another type of entry. */
@@ -169,8 +180,7 @@ function removeTree(entry: Buffer, mayEnter?: (fd: number) => boolean): void {
     const fd = openSync(entry, ENTERING)
     try {
       if (mayEnter?.(fd) === false) return
-      for (const name of readdirSync(`/proc/self/fd/${fd}`, 'latin1'))
-        removeTree(Buffer.from(`/proc/self/fd/${fd}/${name}`, 'latin1'))
+      for (const name of readdirSync(`/proc/self/fd/${fd}`, 'latin1')) removeTree(nameIn(fd, name))
     } finally {
       closeSync(fd)
     }
@@ -199,11 +209,6 @@ function identityOf(fd: number): string {
   return `${dev} ${ino}`
 }
 
-async function fill(fd: number, bytes: Uint8Array, offset: number): Promise<boolean> {
-  for (let at = 0; at < bytes.byteLength;) {
-    const { bytesRead } = await readAt(fd, bytes, at, bytes.byteLength - at, offset + at)
-    if (bytesRead === 0) return false
-    at += bytesRead
-  }
-  return true
+function nameIn(fd: number, name: string): Buffer {
+  return Buffer.from(`/proc/self/fd/${fd}/${name}`, 'latin1')
 }

@@ -2,19 +2,16 @@
  * Makes a directory match a tree, fetching only the blocks that its files lack.
  *
  * Only content that came from the publisher is replaced or deleted, and it is hashed first. Anything else stays, under a new name if it is
- * in the way. Files are written under a temporary name, synced and renamed, so after a crash each is either the old or the new version.
+ * in the way.
  *
  * Known gap: an updated file loses its ACL, and a publisher can replace a private entry with one that has wider
  * permissions.
  */
-import { hash } from 'node:crypto'
+
 import * as fs from 'node:fs'
-import { basename, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import { promisify } from 'node:util'
+import { SMALL_FILE_BYTES_MAX, type TreeVersion } from '../../../../../protocols/artifact/blocks.ts'
 import {
-  type Block,
-  blocksOf,
   type Entry,
   type FileEntry,
   parentOf,
@@ -24,35 +21,33 @@ import {
 import { AgentError } from '../../../../base/error.ts'
 import { createReceivedLink } from '../../../../linux/files/held-path.ts'
 import { showSize } from '../../../../tools/cli/measures.ts'
-import { ifSupported, type Kept, keptNameOf, setPermissions } from '../../commands/place.ts'
-import { BATCH_BLOBS_MAX } from '../schemas.ts'
-import { type Directory, stampOf, unlessGone } from './directory.ts'
+import { ifSupported, type Kept, keptNameOf } from '../../commands/place.ts'
+import { type Directory, isSameFile, stampOf } from './directory.ts'
+import { type FileToWrite, FileWriter, PARTIAL_PATTERN, partialOf, type ReadBlobs, timeOf } from './file-writer.ts'
+import { OpenFile } from './open-file.ts'
 import { type Content, idOf, type Receipts } from './receipts.ts'
 
-export const PARTIAL_PATTERN = /^\.undernet-[0-9a-f]{16}\.partial$/
-/** Files that wait for the disk while the next ones are written. */
-const SYNCS_AT_ONCE = 32
-/** With this many files unavailable, the publisher is probably gone. */
-const UNAVAILABLE_MAX = 8
 const STEPS_AT_ONCE = 64
 
-const fsync = promisify(fs.fsync)
-
-/** Yields the blobs in order, verified. */
-export type ReadBlobs = (blobs: SizedBlob[]) => AsyncGenerator<Uint8Array, void>
 export type Changes = { written: number; removed: number; receivedBytes: number }
 
-/** What is at a path now. Special files, and files that are being written, have no content. */
-type Found = { stats: fs.Stats; content: Content | undefined }
+/**
+ * What is at a path now. `contents` describes it as the tree's version would, and then as that of the receipts would.
+ * Special files, and files that are being written, have none.
+ */
+type Found = { stats: fs.Stats; contents: Content[] }
 type Step = { entry: Entry; found: Found | undefined }
 type Move = { path: string; found: Found }
 /** `tight`: the new files fit only if each replaces its old version before the next is written. `after-deleting`: the obsolete ones must go first, too. */
 type Room = 'ample' | 'tight' | 'after-deleting'
-type FileStep = Step & { entry: FileEntry; local: Map<string, Block> }
+type FileStep = Step & { entry: FileEntry }
 type MirrorInit = {
   root: Directory
   entries: readonly Entry[]
+  version: TreeVersion
   receipts: Receipts
+  /** The directory is new, and gets its real name only when it is complete. */
+  isStaging?: boolean
   onKept: (kept: Kept) => void
   signal: AbortSignal
 }
@@ -72,7 +67,7 @@ export class Mirror {
   constructor(init: MirrorInit) {
     this.#init = init
     this.#root = init.root
-    const reserved = init.entries.find(({ path }) => PARTIAL_PATTERN.test(basename(path)))
+    const reserved = init.entries.find(({ path }) => PARTIAL_PATTERN.test(path))
     if (reserved)
       throw new AgentError('corrupt', `the folder lists ${pathText(reserved.path)}, a name for temporary files`, {
         next: 'Nothing was written. Ask its publisher to publish it again.',
@@ -96,15 +91,18 @@ export class Mirror {
   async #plan({ hashesAll = false } = {}): Promise<Step[]> {
     const { entries, receipts } = this.#init
     const steps: Step[] = []
+    const absent = new Set<string>()
+    using _kept = this.#root.keepOpen()
     for (const entry of entries) {
-      await this.#pause()
+      if (this.#isDue()) await this.#pause()
       const isUnchanged = entry.type !== 'directory' && receipts.isUnchanged(entry)
       const isSameMode = 'mode' in entry && entry.mode === receipts.modeOf(entry.path)
       if (!hashesAll && isUnchanged && isSameMode && looksLike(entry, this.#root.stat(entry.path))) continue
-      const found = await this.#find(entry.path)
+      const found = absent.has(parentOf(entry.path)) ? undefined : await this.#find(entry.path)
+      if (entry.type === 'directory' && !found) absent.add(entry.path)
       const isClosed = found?.stats.isFile() && (found.stats.mode & fs.constants.S_IROTH) === 0
-      if (isClosed && !receipts.covers(entry.path, found?.content)) receipts.adopt(entry.path)
-      if (found?.content && idOf(found.content) === idOf(entry)) this.#verified.set(entry.path, stampOf(found.stats))
+      if (isClosed && !receipts.covers(entry.path, found?.contents ?? [])) receipts.adopt(entry.path)
+      if (found && matches(found, entry)) this.#verified.set(entry.path, stampOf(found.stats))
       else if (found && isUnchanged) this.#edited.add(entry.path)
       else steps.push({ entry, found })
     }
@@ -113,10 +111,10 @@ export class Mirror {
 
   /** The caller finishes the receipts afterwards. Deletions come last, unless they make way or room for something. */
   async update(read: ReadBlobs): Promise<Changes> {
-    const { entries, receipts } = this.#init
+    const { entries, version, receipts, isStaging } = this.#init
     for (const path of receipts.paths().filter((one) => receipts.isPending(one))) {
-      await this.#pause()
-      this.#unlink(partialOf(path))
+      if (this.#isDue()) await this.#pause()
+      this.#root.unlink(partialOf(path))
       // Otherwise a publisher could add any number, by listing new files and never sending them.
       if (this.#root.stat(path) === undefined) receipts.forget(path)
     }
@@ -134,33 +132,47 @@ export class Mirror {
       steps.filter((step) => !moves.has(step)),
       obsolete.filter((path) => !moved.has(path)),
     )
-    receipts.begin(steps.map(({ entry }) => entry))
+    if (!isStaging)
+      receipts.begin(
+        steps.map(({ entry }) => entry),
+        version,
+      )
 
     for (const path of obsolete) if (isInTheWay(path)) await this.#remove(path)
+    await this.#createDirectoriesAndLinks(steps)
+    const unwritten = steps.filter((step) => !this.#move(moves.get(step), step))
+    if (room !== 'after-deleting') await this.#writeFiles(unwritten, room, read)
+    for (const path of obsolete) if (!isInTheWay(path)) await this.#remove(path)
+    if (room === 'after-deleting') await this.#writeFiles(unwritten, room, read)
+    const written = new Set(unwritten.map(({ entry }) => entry.type === 'file' && entry))
+    using _kept = this.#root.keepOpen()
+    for (const entry of entries) {
+      if (this.#isDue()) await this.#pause()
+      if (!this.#edited.has(entry.path) && !(entry.type === 'file' && written.has(entry))) this.#setAttributes(entry)
+    }
+    return this.#changes
+  }
+
+  async #createDirectoriesAndLinks(steps: readonly Step[]): Promise<void> {
+    using _kept = this.#root.keepOpen()
     for (const { entry, found } of steps) {
       if (entry.type === 'file') continue
-      await this.#pause()
-      if (this.#makeWay(entry.path, found)) this.#unlink(entry.path)
+      if (this.#isDue()) await this.#pause()
+      if (this.#makeWay(entry.path, found)) this.#root.unlink(entry.path)
       this.#root.at(entry.path, (name) => {
         if (entry.type === 'link') createReceivedLink(Buffer.from(entry.target, 'latin1'), name)
         else fs.mkdirSync(name, this.#modeOf(entry, undefined))
       })
       this.#changes.written++
     }
-    const unwritten = steps.filter((step) => !this.#move(moves.get(step), step))
-    if (room !== 'after-deleting') await this.#writeFiles(unwritten, room, read)
-    for (const path of obsolete) if (!isInTheWay(path)) await this.#remove(path)
-    if (room === 'after-deleting') await this.#writeFiles(unwritten, room, read)
-    for (const entry of entries) {
-      await this.#pause()
-      if (!this.#edited.has(entry.path)) this.#setAttributes(entry)
-    }
-    return this.#changes
   }
 
-  /** Lets Ctrl-C through: entries without content involve no waiting. */
+  #isDue(): boolean {
+    return ++this.#steps % STEPS_AT_ONCE === 0
+  }
+
+  /** Lets Ctrl-C through: local work involves no waiting. */
   async #pause(): Promise<void> {
-    if (++this.#steps % STEPS_AT_ONCE !== 0) return
     await nextTurn()
     this.#init.signal.throwIfAborted()
   }
@@ -177,13 +189,13 @@ export class Mirror {
     const { receipts } = this.#init
     const candidates = Map.groupBy(obsolete, (path) => `${receipts.contentOf(path)} ${receipts.modeOf(path)}`)
     const moves = new Map<Step, Move>()
-    for (const step of steps) {
+    for (const step of obsolete.length > 0 ? steps : []) {
       const { entry } = step
       if (entry.type !== 'file' || step.found) continue
       const path = candidates.get(`${idOf(entry)} ${entry.mode}`)?.pop()
       if (path === undefined || receipts.isAdopted(path)) continue
       const found = await this.#find(path)
-      if (found?.content && idOf(found.content) === idOf(entry)) moves.set(step, { path, found })
+      if (found && matches(found, entry)) moves.set(step, { path, found })
     }
     return moves
   }
@@ -218,11 +230,21 @@ export class Mirror {
   async #find(path: string): Promise<Found | undefined> {
     const stats = this.#root.stat(path)
     if (stats === undefined) return undefined
-    if (stats.isDirectory()) return { stats, content: { type: 'directory' } }
-    if (stats.isSymbolicLink()) return { stats, content: { type: 'link', target: this.#root.target(path) } }
-    const { signal } = this.#init
-    const blocks = stats.isFile() ? await this.#root.hash(path, stats, () => signal.throwIfAborted()) : undefined
-    return { stats, content: blocks === undefined ? undefined : { type: 'file', blocks } }
+    if (stats.isDirectory()) return { stats, contents: [{ type: 'directory' }] }
+    if (stats.isSymbolicLink()) return { stats, contents: [{ type: 'link', target: this.#root.target(path) }] }
+    using file = stats.isFile() ? OpenFile.at(this.#root, path) : undefined
+    const contents: Content[] = []
+    if (!file || !isSameFile(file.stats, stats)) return { stats, contents }
+    const { version, receipts } = this.#init
+    for (const one of new Set([version, ...(stats.size > SMALL_FILE_BYTES_MAX ? receipts.versions : [])])) {
+      const blocks: SizedBlob[] = []
+      for (const { digest, bytes } of file.blocks(one))
+        if (blocks.push({ digest, sizeBytes: bytes.byteLength }) > 1) await this.#pause()
+      const content = file.contentOf(blocks)
+      if (content === undefined) return { stats, contents: [] }
+      contents.push({ type: 'file', ...content })
+    }
+    return { stats, contents }
   }
 
   #checkRoom(steps: readonly Step[], obsolete: readonly string[]): Room {
@@ -252,83 +274,15 @@ export class Mirror {
   }
 
   async #writeFiles(steps: readonly Step[], room: Room, read: ReadBlobs): Promise<void> {
-    const files = filesOf(steps, room).map((step) => ({ ...step, local: blocksIn(step.found) }))
-    const groups = [files]
-    const failures: AgentError[] = []
-    for (let group = groups.shift(); group && failures.length < UNAVAILABLE_MAX; group = groups.shift()) {
-      let done = 0
-      try {
-        await this.#writeGroup(group, room, read, () => done++)
-      } catch (error) {
-        if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
-        // Blocks are fetched in batches, so any of the next files may be the cause.
-        const end = done + BATCH_BLOBS_MAX
-        if (group.length === 1) failures.push(error)
-        else groups.unshift(...group.slice(done, end).map((file) => [file]), group.slice(end))
-      }
-    }
-    if (failures[0]) throw failures[0]
-  }
-
-  async #writeGroup(files: readonly FileStep[], room: Room, read: ReadBlobs, onWritten: () => void): Promise<void> {
-    const missing = files.flatMap(({ entry, local }) => blocksOf(entry).filter((block) => !local.has(keyOf(block))))
-    const fetched = read(missing)
-    const finishing: Promise<void>[] = []
-    const failed = new AbortController()
-    try {
-      for (const { entry, found, local } of files) {
-        const fd = await this.#writePartial(entry, async ({ digest, sizeBytes }) => {
-          const block = local.get(keyOf({ digest, sizeBytes }))
-          if (!block) this.#changes.receivedBytes += sizeBytes
-          return block ? await this.#root.block(entry.path, block) : ((await fetched.next()).value ?? undefined)
-        })
-        onWritten()
-        finishing.push(this.#finish(fd, entry, found).catch((error) => failed.abort(error)))
-        if (room !== 'ample' && found) await finishing.pop()
-        if (finishing.length >= SYNCS_AT_ONCE) await finishing.shift()
-        failed.signal.throwIfAborted()
-      }
-    } finally {
-      await Promise.all(finishing)
-      await fetched.return()
-      // This must prevail over `not-found`, after which the caller takes these files for written.
-      failed.signal.throwIfAborted()
-    }
-  }
-
-  async #writePartial(entry: FileEntry, bytesOf: (block: Block) => Promise<Uint8Array | undefined>): Promise<number> {
-    const partial = partialOf(entry.path)
-    this.#unlink(partial)
-    const fd = this.#root.at(partial, (name) => fs.openSync(name, 'wx', 0o600))
-    try {
-      for (const block of blocksOf(entry)) {
-        this.#init.signal.throwIfAborted()
-        const bytes = await bytesOf(block)
-        if (bytes?.byteLength !== block.sizeBytes) throw changedMeanwhile(entry)
-        fs.writeFileSync(fd, bytes)
-      }
-      return fd
-    } catch (error) {
-      fs.closeSync(fd)
-      this.#unlink(partial)
-      throw error
-    }
-  }
-
-  async #finish(fd: number, entry: FileEntry, found: Found | undefined): Promise<void> {
-    try {
-      const replaced = found?.stats.isFile() ? found.stats : undefined
-      setPermissions(fd, this.#modeOf(entry, replaced), replaced)
-      ifSupported(() => fs.futimesSync(fd, new Date(), timeOf(entry)))
-      await fsync(fd)
-      // On some file systems, another entry can take the temporary name under a different spelling.
-      if (this.#root.stat(partialOf(entry.path))?.ino !== fs.fstatSync(fd).ino) throw changedMeanwhile(entry)
-    } finally {
-      fs.closeSync(fd)
-    }
-    this.#makeWay(entry.path, found)
-    this.#root.rename(partialOf(entry.path), entry.path)
-    this.#changes.written++
+    const { isStaging = false, signal } = this.#init
+    const files = filesOf(steps, room).map(({ entry, found }): FileToWrite => {
+      const content = found?.contents.find((one) => one.type === 'file')
+      const replaced = found?.stats.isFile() ? { stats: found.stats, content } : undefined
+      const makeWay = () => void this.#makeWay(entry.path, found)
+      return { entry, replaced, mode: this.#modeOf(entry, replaced?.stats), makeWay }
+    })
+    const isTight = room !== 'ample'
+    await FileWriter.write(files, { root: this.#root, read, isStaging, isTight, changes: this.#changes, signal })
   }
 
   /** Frees a path, unless it holds a file or link that may be replaced, in which case this returns true. */
@@ -347,17 +301,17 @@ export class Mirror {
   #isReplaceable(path: string, found: Found | undefined): boolean {
     const stats = this.#root.stat(path)
     if (found === undefined || stats === undefined) return false
-    return stampOf(stats) === stampOf(found.stats) && this.#init.receipts.covers(path, found.content)
+    return isSameFile(stats, found.stats) && this.#init.receipts.covers(path, found.contents)
   }
 
   async #remove(path: string): Promise<void> {
-    await this.#pause()
+    if (this.#isDue()) await this.#pause()
     const found = await this.#find(path)
     if (found === undefined) return
     if (found.stats.isDirectory()) {
       if (this.#removeIfEmpty(path)) this.#changes.removed++
     } else if (this.#isReplaceable(path, found)) {
-      this.#unlink(path)
+      this.#root.unlink(path)
       this.#changes.removed++
     } else this.#init.onKept({ path: pathText(path) })
   }
@@ -396,10 +350,6 @@ export class Mirror {
     return mayWiden ? applied(mode) : applied(mode) & (present | 0o700)
   }
 
-  #unlink(path: string): void {
-    if (this.#root.stat(path)?.isDirectory() === false) unlessGone(() => this.#root.at(path, fs.unlinkSync))
-  }
-
   #removeIfEmpty(path: string): boolean {
     try {
       this.#root.at(path, (name) => fs.rmdirSync(name))
@@ -411,10 +361,8 @@ export class Mirror {
   }
 }
 
-function changedMeanwhile({ path }: Entry): AgentError {
-  return new AgentError('failed', `${pathText(path)} changed while it was being updated`, {
-    next: 'Run the command again.',
-  })
+function matches({ contents: [content] }: Found, entry: Entry): boolean {
+  return content !== undefined && idOf(content) === idOf(entry)
 }
 
 function looksLike(entry: Entry, stats: fs.Stats | undefined): boolean {
@@ -422,33 +370,25 @@ function looksLike(entry: Entry, stats: fs.Stats | undefined): boolean {
   return stats.size === entry.sizeBytes && Math.floor(stats.mtimeMs) === entry.mtimeMs
 }
 
-function blocksIn(found: Found | undefined): Map<string, Block> {
-  const blocks = found?.content?.type === 'file' ? blocksOf({ ...found.content, sizeBytes: found.stats.size }) : []
-  return new Map(blocks.map((block) => [keyOf(block), block]))
+/**
+ * Oldest first, with the files of a pack together: a file that keeps changing may no longer be available, and must not
+ * hold up the others. If room is short, those that free some go first.
+ */
+function filesOf(steps: readonly Step[], room: Room): FileStep[] {
+  const files = steps.filter((step): step is FileStep => step.entry.type === 'file')
+  const rankOf = (file: FileStep) => (room === 'ample' ? 0 : Math.sign(growthOf(file)))
+  return [
+    ...Map.groupBy(files, (file) => (file.entry.pack ? `${rankOf(file)} ${file.entry.pack.digest}` : file)).values(),
+  ]
+    .map((group) => ({
+      group,
+      rank: rankOf(group[0] as FileStep),
+      mtimeMs: group.reduce((newest, { entry }) => Math.max(newest, entry.mtimeMs), Number.NEGATIVE_INFINITY),
+    }))
+    .sort((a, b) => a.rank - b.rank || a.mtimeMs - b.mtimeMs)
+    .flatMap(({ group }) => group)
 }
 
-/** With the size, or each block of one large entry could be a guess at a small file of the user's. */
-function keyOf({ digest, sizeBytes }: SizedBlob): string {
-  return `${digest} ${sizeBytes}`
-}
-
-function partialOf(path: string): string {
-  return join(parentOf(path), `.undernet-${hash('sha256', path).slice(0, 16)}.partial`)
-}
-
-/** Seconds, as text because Node takes a negative number to mean now. Half a microsecond keeps a fraction from rounding down. */
-function timeOf({ mtimeMs }: Entry): string {
-  return String((mtimeMs % 1_000 === 0 ? mtimeMs : mtimeMs + 0.0005) / 1_000)
-}
-
-/** Oldest first: a file that keeps changing may no longer be available, and must not hold up the others. If room is short, those that free some go first. */
-function filesOf(steps: readonly Step[], room: Room): Omit<FileStep, 'local'>[] {
-  const rankOf = (file: Omit<FileStep, 'local'>) => (room === 'ample' ? 0 : Math.sign(growthOf(file)))
-  return steps
-    .flatMap(({ entry, found }) => (entry.type === 'file' ? { entry, found } : []))
-    .sort((a, b) => rankOf(a) - rankOf(b) || a.entry.mtimeMs - b.entry.mtimeMs)
-}
-
-function growthOf({ entry, found }: Omit<FileStep, 'local'>): number {
+function growthOf({ entry, found }: FileStep): number {
   return entry.sizeBytes - (found?.stats.size ?? 0)
 }

@@ -11,22 +11,27 @@ import { printable } from '../../../../base/printable.ts'
 import { agreed } from '../../../../tools/cli/agreement.ts'
 import type { Session } from '../../../../tools/cli/command-line.ts'
 import { Progress } from '../../../../tools/cli/progress.ts'
-import type { FolderEvent, FolderResult } from '../schemas.ts'
+import type { CheckResult, FolderEvent, FolderResult } from '../schemas.ts'
 import { Directory } from './directory.ts'
+import { Hashes, type NewBlob } from './hashes.ts'
 import { Exclusions, IGNORE_FILE } from './left-out.ts'
 import { Mounts } from './mounts.ts'
 import { Notes } from './notes.ts'
 import { Retries } from './retries.ts'
-import { Hashes, type Listing, listFolder } from './scan.ts'
-import { Supplier } from './supplier.ts'
+import { type Listing, listFolder } from './scan.ts'
+import { framed, RECENT_BYTES_MAX, Supplier } from './supplier.ts'
 import { Watcher } from './watcher.ts'
 
 /** A file that changes during this many scans in a row is reported. */
 const BUSY_SCANS = 3
+/** A file that was written this recently may change again before a peer asks for it. */
+const RECENT_MS = 60_000
 /** For each reason. */
 const LEFT_OUT_NAMED_MAX = 20
 
 type Naming = { name: string; description?: string; network?: string }
+/** Reads all new blobs of a scan. With `hasRoom`, the agent could store the whole folder. */
+type TakeBlobs = (blobs: AsyncIterable<NewBlob>, hasRoom: boolean) => Promise<unknown>
 type OnVersion = (result: FolderResult, isFirst: boolean) => void
 
 export class Publisher {
@@ -75,14 +80,19 @@ export class Publisher {
   }
 
   async copy(signal: AbortSignal): Promise<FolderResult> {
-    const { entries, changing, recent } = await this.#scan(signal)
+    const { client } = this.#session
+    using supplier = new Supplier(this.#folder, signal)
+    const source = await supplier.connect(client)
+    const recent = new Map<string, Uint8Array>()
+    const query = { source, name: this.#naming.name }
+    const { entries, changing } = await this.#scan(supplier.closed, (blobs, hasRoom) =>
+      hasRoom ? client.upload('folders/copy', query, sent(blobs), supplier.closed) : keepRecent(blobs, recent),
+    )
     if (changing[0] !== undefined) {
       throw new AgentError('failed', `${pathText(changing[0])} changed while it was being read`, {
         next: 'Run the command again, or add --follow to keep publishing changes.',
       })
     }
-    using supplier = new Supplier(this.#folder, signal)
-    const source = await supplier.connect(this.#session.client)
     return await this.#publish({ source, manifest: supplier.offer(entries, recent), inPlace: false }, supplier.closed)
   }
 
@@ -107,7 +117,8 @@ export class Publisher {
       using watcher = new Watcher()
       let retryMs: number | undefined
       try {
-        const { entries, changing, recent } = await this.#scan(supplier.closed, watcher)
+        const recent = new Map<string, Uint8Array>()
+        const { entries, changing } = await this.#scan(supplier.closed, (blobs) => keepRecent(blobs, recent), watcher)
         this.#reportBusy(changing)
         const manifest = supplier.offer(entries, recent)
         if (manifest !== served) {
@@ -154,7 +165,7 @@ export class Publisher {
       )
   }
 
-  async #scan(signal: AbortSignal, watcher?: Watcher) {
+  async #scan(signal: AbortSignal, take: TakeBlobs, watcher?: Watcher) {
     const { client, terminal } = this.#session
     this.#mounts.check()
     using root = new Directory(this.#folder)
@@ -167,18 +178,24 @@ export class Publisher {
     for (const { path, why } of listing.skipped)
       if (!this.#skipped.has(path)) terminal.note(`Skipped ${printable(pathText(path))}: ${why}.`)
     this.#skipped = new Set(listing.skipped.map(({ path }) => path))
+    let hasRoom = false
     if (this.#published === undefined) {
       const request = { ...this.#naming, copyBytes: watcher ? 0 : listing.sizeBytes }
+      const checked = await client.post<CheckResult>('folders/check', request)
       // Later versions go to the same network, even if the default changes.
-      this.#naming.network = (await client.post<{ network: string }>('folders/check', request)).network
+      this.#naming.network = checked.network
+      hasRoom = checked.hasRoom
     }
     using progress = new Progress(terminal.progressOutput, `Reading ${this.#naming.name}`)
     let doneBytes = 0
-    return await this.#hashes.entriesOf(root, listing, (bytes) => {
+    const { blobs, ...result } = this.#hashes.scan(root, listing, (bytes) => {
       signal.throwIfAborted()
       doneBytes += bytes
       progress.show(doneBytes, listing.sizeBytes)
     })
+    await take(blobs, hasRoom)
+    if (!(await blobs.next()).done) throw new AgentError('failed', 'the agent stopped reading the folder')
+    return result
   }
 
   async #publish(what: { source: string; manifest: string; inPlace: boolean }, signal: AbortSignal) {
@@ -189,5 +206,20 @@ export class Publisher {
       else if (event.type === 'done') return event.result
     }
     throw new Error('unreachable: the client throws on a truncated response')
+  }
+}
+
+async function* sent(blobs: AsyncIterable<NewBlob>): AsyncGenerator<Uint8Array> {
+  // Sends the headers now: the agent would time out while unchanged files are read.
+  yield new Uint8Array(0)
+  for await (const { bytes } of blobs) yield* framed(bytes)
+}
+
+async function keepRecent(blobs: AsyncIterable<NewBlob>, recent: Map<string, Uint8Array>): Promise<void> {
+  let recentBytes = 0
+  for await (const { digest, bytes, mtimeMs } of blobs) {
+    if (Date.now() - mtimeMs >= RECENT_MS || recentBytes + bytes.byteLength > RECENT_BYTES_MAX) continue
+    recentBytes += bytes.byteLength
+    recent.set(digest, new Uint8Array(bytes))
   }
 }

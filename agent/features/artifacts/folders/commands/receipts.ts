@@ -6,7 +6,8 @@
  */
 import { hash } from 'node:crypto'
 import { lstatSync } from 'node:fs'
-import type { Entry } from '../../../../../protocols/artifact/tree.ts'
+import type { TreeVersion } from '../../../../../protocols/artifact/blocks.ts'
+import type { Entry, FileContent } from '../../../../../protocols/artifact/tree.ts'
 import { type Saved, UNDECIDED } from '../../commands/origin.ts'
 import { Notes } from './notes.ts'
 
@@ -16,13 +17,17 @@ const PENDING_MAX = 16
 /** `content` and `mode` are from the last complete update, and `pending` from unfinished ones. */
 type Receipt = { content?: string; mode?: number; pending?: string[]; isAdopted?: true }
 
-export type Content = { type: 'directory' } | { type: 'link'; target: string } | { type: 'file'; blocks: string }
+export type Content = { type: 'directory' } | { type: 'link'; target: string } | ({ type: 'file' } & FileContent)
+
+/** `versions` are those of the trees that the receipts are for, each of which cuts large files in its own way. */
+type Stored = Saved & { identity?: string | undefined; versions?: TreeVersion[]; receipts: [string, Receipt][] }
 
 export class Receipts {
-  readonly #notes: Notes<Saved & { identity?: string | undefined; receipts: [string, Receipt][] }>
+  readonly #notes: Notes<Stored>
   readonly #folder: string
   readonly #from: Saved
   #receipts = new Map<string, Receipt>()
+  #versions = new Set<TreeVersion>()
 
   /** Starts empty. `from` identifies the publisher, so that one cannot delete what another has sent. */
   constructor(folder: string, from: Saved) {
@@ -34,11 +39,17 @@ export class Receipts {
   /** `isReadOnly` loads another publisher's receipts too. */
   load({ isReadOnly = false } = {}): void {
     const saved = this.#notes.read()
-    if (saved && (isReadOnly || [this.#from.origin, UNDECIDED].includes(saved.origin)))
+    if (saved && (isReadOnly || [this.#from.origin, UNDECIDED].includes(saved.origin))) {
       this.#receipts = new Map(saved.receipts)
+      this.#versions = new Set(saved.versions ?? [1])
+    }
     // Another disk, or a restored copy: its files may be out of date rather than edited.
     if (saved?.identity !== undefined && saved.identity !== this.#identity())
       for (const receipt of this.#receipts.values()) receipt.pending ??= []
+  }
+
+  get versions(): ReadonlySet<TreeVersion> {
+    return this.#versions
   }
 
   paths(): string[] {
@@ -63,13 +74,14 @@ export class Receipts {
 
   /** Whether the publisher has left the entry's content alone since the last complete update. */
   isUnchanged(entry: Entry): boolean {
-    return !this.isPending(entry.path) && this.#receipts.get(entry.path)?.content === idOf(entry)
+    const receipt = this.#receipts.get(entry.path)
+    return receipt !== undefined && receipt.pending === undefined && receipt.content === idOf(entry)
   }
 
-  /** Whether this content came from the publisher. */
-  covers(path: string, found: Content | undefined): boolean {
+  /** Whether this content came from the publisher. `found` describes it for each of the `versions`. */
+  covers(path: string, found: readonly Content[]): boolean {
     const { content, pending = [] } = this.#receipts.get(path) ?? {}
-    return found !== undefined && [content, ...pending].includes(idOf(found))
+    return found.some((one) => [content, ...pending].includes(idOf(one)))
   }
 
   /** Notes that the user had a private file of their own here. The publisher may know no more of it than its hash, so it must not expose it. */
@@ -85,7 +97,8 @@ export class Receipts {
     this.#receipts.delete(path)
   }
 
-  begin(entries: readonly Entry[]): void {
+  begin(entries: readonly Entry[], version: TreeVersion): void {
+    this.#versions.add(version)
     for (const entry of entries) {
       const receipt = this.#receipts.get(entry.path)
       const pending = [...new Set([idOf(entry), ...(receipt?.pending ?? [])])].slice(0, PENDING_MAX)
@@ -94,8 +107,9 @@ export class Receipts {
     if (entries.length > 0) this.#save()
   }
 
-  /** Returns false if the receipts could not be saved. */
-  finish(entries: readonly Entry[]): boolean {
+  /** Returns false if the receipts could not be saved. The folder may still be at a `temporary` path. */
+  finish(entries: readonly Entry[], version: TreeVersion, temporary?: string): boolean {
+    this.#versions = new Set([version])
     this.#receipts = new Map(
       entries.map((entry) => [
         entry.path,
@@ -106,16 +120,17 @@ export class Receipts {
         },
       ]),
     )
-    return this.#save()
+    return this.#save(temporary)
   }
 
-  #identity(): string | undefined {
-    const stats = lstatSync(this.#folder, { throwIfNoEntry: false })
+  #identity(path = this.#folder): string | undefined {
+    const stats = lstatSync(path, { throwIfNoEntry: false })
     return stats && `${stats.ino} ${stats.birthtimeMs}`
   }
 
-  #save(): boolean {
-    return this.#notes.write({ ...this.#from, identity: this.#identity(), receipts: [...this.#receipts] })
+  #save(path?: string): boolean {
+    const [identity, versions, receipts] = [this.#identity(path), [...this.#versions], [...this.#receipts]]
+    return this.#notes.write({ ...this.#from, identity, versions, receipts })
   }
 }
 

@@ -1,11 +1,12 @@
 /** `agent get` for a folder. The caller may be root, so everything that the agent sends is verified against the CID again. */
+
 import { hash, randomBytes, randomUUID } from 'node:crypto'
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { CID } from 'multiformats/cid'
 import { blobOf, decodeManifest } from '../../../../../protocols/artifact/artifact.ts'
+import { BLOCK_BYTES_MAX, type TreeVersion } from '../../../../../protocols/artifact/blocks.ts'
 import {
-  BLOCK_BYTES_MAX,
   decodeTree,
   type Entry,
   filesOf,
@@ -27,7 +28,8 @@ import { checkSize } from '../../stated-size.ts'
 import { ByteReader } from '../byte-reader.ts'
 import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest } from '../schemas.ts'
 import { Directory } from './directory.ts'
-import { type Changes, Mirror, PARTIAL_PATTERN, type ReadBlobs } from './mirror.ts'
+import { PARTIAL_PATTERN, type ReadBlobs, verified } from './file-writer.ts'
+import { type Changes, Mirror } from './mirror.ts'
 import { Mounts } from './mounts.ts'
 import { Notes } from './notes.ts'
 import { Receipts } from './receipts.ts'
@@ -55,7 +57,9 @@ export async function receiveFolder(
 ): Promise<Placed & { sizeBytes: number; changes?: Changes }> {
   const path = pathOf(manifest, { name: artifact.name, directory: to })
   const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal, randomUUID())
-  const entries = await readEntries(artifact, manifest, (blobs) => readBlobs(session, artifact, blobs, signal))
+  const { entries, version } = await readTree(artifact, manifest, (blobs) =>
+    readBlobs(session, artifact, blobs, signal),
+  )
   const sizeBytes = totalBytesOf(filesOf(entries))
   checkSize(artifact.name, sizeBytes, statedBytes)
   new Mounts(path).update()
@@ -72,7 +76,7 @@ export async function receiveFolder(
   if (existing?.isDirectory() === false) throw taken(path)
   if (existing) refusePlanted(folder, existing)
   const receipts = new Receipts(folder, { origin: originOf(artifact, { cid }), network: artifact.network })
-  if (!existing) receipts.begin(entries.slice(0, 1))
+  if (!existing) receipts.begin(entries.slice(0, 1), version)
   else receipts.load({ isReadOnly: !update })
   if (update && receipts.paths().length === 0 && parent.names(artifact.name).length > 0)
     session.terminal.note(
@@ -83,25 +87,27 @@ export async function receiveFolder(
 
   const prefix = `.undernet-${hash('sha256', folder).slice(0, 8)}`
   if (!existing && !destination.isExposed) await removeLeftovers(parent, prefix)
-  const target = existing || update ? artifact.name : `${prefix}${randomBytes(4).toString('hex')}.partial`
+  const isStaging = !existing && !update
+  const target = isStaging ? `${prefix}${randomBytes(4).toString('hex')}.partial` : artifact.name
   const mode = entries[0]?.type === 'directory' ? entries[0].mode | 0o700 : 0o700
   if (!existing) parent.create(target, mode)
   try {
     using root = new Directory(join(parent.path, target))
-    const mirror = new Mirror({ root, entries, receipts, onKept, signal })
+    const mirror = new Mirror({ root, entries, version, receipts, isStaging, onKept, signal })
     if (existing && !update) {
       if ((await mirror.isCurrent()) && !(cid && mirror.hasUnlisted())) return { path, sizeBytes, isNew: false }
       throw taken(path, { canUpdate: cid === undefined })
     }
     const changes = await mirror.update(read)
-    if (target !== artifact.name) parent.rename(target, artifact.name)
-    if (!receipts.finish(entries) && update)
+    const isRecorded = receipts.finish(entries, version, root.path)
+    if (isStaging) parent.rename(target, artifact.name)
+    if (!isRecorded && update)
       session.terminal.note(
         'Cannot write to ~/.cache, so the next update will keep old files as if they were yours. Set XDG_CACHE_HOME to a directory that you own.',
       )
     return { path, sizeBytes, isNew: !existing || changes.written + changes.removed > 0, ...(existing && { changes }) }
   } finally {
-    if (target !== artifact.name) parent.remove(target)
+    if (isStaging) parent.remove(target)
   }
 }
 
@@ -113,17 +119,21 @@ async function removeLeftovers(parent: Directory, prefix: string): Promise<void>
   }
 }
 
-async function readEntries(
+async function readTree(
   { cid, name }: FetchedArtifact,
   { sizeBytes }: ArtifactPart,
-  read: ReadBlobs,
-): Promise<Entry[]> {
+  readUnverified: ReadBlobs,
+): Promise<{ entries: Entry[]; version: TreeVersion }> {
+  const read: ReadBlobs = async function* (blobs) {
+    let at = 0
+    for await (const bytes of readUnverified(blobs)) yield verified(bytes, blobs[at++]?.digest ?? '')
+  }
   try {
     if (!(sizeBytes <= BLOCK_BYTES_MAX)) throw new WireError('too-large', 'its manifest is too large')
     const { digest } = blobOf(CID.parse(cid))
     const manifest = decodeManifest(Buffer.concat(await Array.fromAsync(read([{ digest, sizeBytes }]))))
     if (manifest.type !== 'tree') throw new WireError('malformed', 'its manifest is not a tree')
-    return await decodeTree(manifest, read)
+    return { entries: await decodeTree(manifest, read), version: manifest.v }
   } catch (cause) {
     if (!(cause instanceof WireError)) throw cause
     throw new AgentError('corrupt', `${name} is not a valid folder: ${cause.message}`, {
@@ -179,13 +189,9 @@ async function* readBlobs(
 async function readBatch(client: Client, request: BatchRequest, signal: AbortSignal): Promise<Uint8Array[]> {
   const reader = new ByteReader(client.download('folders/blobs', signal, request))
   const blobs: Uint8Array[] = []
-  for (const { digest, sizeBytes } of request.blobs) {
+  for (const { sizeBytes } of request.blobs) {
     const bytes = await reader.read(sizeBytes)
-    if (bytes === undefined || hash('sha256', bytes) !== digest) {
-      throw new AgentError('corrupt', 'the data that the agent sent does not match its digest', {
-        next: 'Run the command again; if it fails again, check the agent’s disk and memory.',
-      })
-    }
+    if (bytes === undefined) throw new AgentError('corrupt', 'the agent sent less data than it should have')
     blobs.push(bytes)
   }
   // Reaching the end closes the connection.

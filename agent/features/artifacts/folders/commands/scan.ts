@@ -1,18 +1,12 @@
-/** Reads a folder into the entries of a tree. Only files that changed since the previous scan are hashed. */
+/** Lists what a folder has to publish. */
 import { accessSync, constants, readdirSync, type Stats } from 'node:fs'
 import { setImmediate } from 'node:timers/promises'
-import { blocksOf, ENTRIES_MAX, type Entry, type FileEntry, parentOf } from '../../../../../protocols/artifact/tree.ts'
+import { ENTRIES_MAX } from '../../../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../../../base/error.ts'
-import { type Directory, type OnBlock, stampOf, unlessGone } from './directory.ts'
+import { type Directory, unlessGone } from './directory.ts'
+import { PARTIAL_PATTERN } from './file-writer.ts'
 import type { Exclusions, LeftOut } from './left-out.ts'
-import { PARTIAL_PATTERN } from './mirror.ts'
-import { NOTES_DIRECTORY, Notes } from './notes.ts'
-
-/** The coarsest timestamps (FAT). A file that is younger than this can change again without getting a new time. */
-const TIMESTAMP_MS_MAX = 2_000
-/** Memory for the new blocks of files that were just written, per scan. */
-export const RECENT_BYTES_MAX = 16 * 1024 * 1024
-const RECENT_MS = 60_000
+import { NOTES_DIRECTORY } from './notes.ts'
 
 export type Listing = {
   /** Sorted by path. */
@@ -21,8 +15,6 @@ export type Listing = {
   leftOut: (LeftOut & { path: string })[]
   sizeBytes: number
 }
-
-type Hashed = { stamp: string; entry: FileEntry }
 
 /** Lists a folder without reading its files. `onDirectory` is called before each directory is read. An unreadable entry is an error, unless `isNew`. */
 export async function listFolder(
@@ -33,6 +25,7 @@ export async function listFolder(
 ): Promise<Listing> {
   const listing: Listing = { found: [], skipped: [], leftOut: [], sizeBytes: 0 }
   const queue = ['']
+  using _kept = root.keepOpen()
   for (const path of queue) {
     const stats = root.stat(path)
     if (stats === undefined) continue
@@ -72,74 +65,6 @@ export async function listFolder(
   return listing
 }
 
-export class Hashes {
-  readonly #notes: Notes<Hashed[]>
-  #known: Map<string, Hashed>
-
-  constructor(folder: string) {
-    this.#notes = new Notes('published', folder)
-    this.#known = new Map(this.#notes.read()?.map((one) => [one.entry.path, one]))
-  }
-
-  /** Returns a test for paths that the previous scan is known not to have had, so that leaving them out deletes no file in a mirror. */
-  newPaths(): (path: string) => boolean {
-    const old = new Set<string>()
-    for (let path of this.#known.keys()) for (; !old.has(path); path = parentOf(path)) old.add(path)
-    return (path) => old.size > 0 && !old.has(path)
-  }
-
-  /**
-   * A file that is being written is listed in `changing` and keeps its previous entry, so that mirrors do not delete it. `recent` has the
-   * new blocks of files that were just written, since those may change again before a peer asks.
-   */
-  async entriesOf(root: Directory, { found }: Listing, onBytes: (bytes: number) => void) {
-    const entries: Entry[] = []
-    const changing: string[] = []
-    const known = new Map<string, Hashed>()
-    const recent = new Map<string, Uint8Array>()
-    let recentBytes = 0
-    let isChanged = false
-    for (const { path, stats } of found) {
-      if (!stats.isFile()) {
-        const { mode, mtimeMs } = attributesOf(stats)
-        if (stats.isDirectory()) entries.push({ type: 'directory', path, mode, mtimeMs })
-        else unlessGone(() => entries.push({ type: 'link', path, mtimeMs, target: root.target(path) }))
-        continue
-      }
-      let hashed = this.#known.get(path)
-      if (hashed?.stamp === stampOf(stats)) onBytes(stats.size)
-      else {
-        const old = new Set(hashed && blocksOf(hashed.entry).map(({ digest }) => digest))
-        const isRecent = Date.now() - stats.mtimeMs < RECENT_MS
-        const fresh = await hashFile(root, path, (bytes, digest) => {
-          onBytes(bytes.byteLength)
-          if (!isRecent || old.has(digest) || recentBytes + bytes.byteLength > RECENT_BYTES_MAX) return
-          recentBytes += bytes.byteLength
-          recent.set(digest, new Uint8Array(bytes))
-        })
-        if (fresh === undefined) changing.push(path)
-        hashed = fresh ?? hashed
-        isChanged = true
-      }
-      if (hashed === undefined) continue
-      known.set(path, hashed)
-      entries.push(hashed.entry)
-    }
-    this.#known = known
-    if (isChanged) this.#notes.write([...known.values()])
-    return { entries, changing, recent }
-  }
-}
-
-async function hashFile(root: Directory, path: string, onBlock: OnBlock): Promise<Hashed | undefined> {
-  const stats = root.stat(path)
-  if (!stats?.isFile()) return undefined
-  const stamp = Math.abs(Date.now() - stats.ctimeMs) > TIMESTAMP_MS_MAX ? stampOf(stats) : ''
-  const blocks = await root.hash(path, stats, onBlock)
-  if (blocks === undefined) return undefined
-  return { stamp, entry: { type: 'file', path, ...attributesOf(stats), sizeBytes: stats.size, blocks } }
-}
-
 function isForbidden(root: Directory, path: string, stats: Stats): boolean {
   if (stats.isSymbolicLink()) return false
   try {
@@ -148,10 +73,6 @@ function isForbidden(root: Directory, path: string, stats: Stats): boolean {
   } catch (error) {
     return (error as NodeJS.ErrnoException).code === 'EACCES'
   }
-}
-
-function attributesOf({ mode, mtimeMs }: Stats): { mode: number; mtimeMs: number } {
-  return { mode: mode & 0o777, mtimeMs: Math.floor(mtimeMs) }
 }
 
 function namesIn(root: Directory, path: string, onDirectory?: (name: string) => void): string[] {

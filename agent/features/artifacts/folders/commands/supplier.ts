@@ -3,23 +3,28 @@
  * digest in a published list, whatever it requests and whatever has happened to the files since.
  */
 import { hash } from 'node:crypto'
-import { type Block, blocksOf, type Entry, encodeTree, filesOf } from '../../../../../protocols/artifact/tree.ts'
+import { blocksOf, type Entry, encodeTree, filesOf } from '../../../../../protocols/artifact/tree.ts'
 import { AgentError, reasonOf } from '../../../../base/error.ts'
 import type { Client } from '../../../../tools/api/client.ts'
 import type { SourceLine } from '../schemas.ts'
 import { Directory } from './directory.ts'
-import { RECENT_BYTES_MAX } from './scan.ts'
+import { readBlob } from './open-file.ts'
 
+/** Memory for the new blobs of files that were just written, per scan. */
+export const RECENT_BYTES_MAX = 16 * 1024 * 1024
 /** A mirror may still be fetching one version when the next is published. */
 const HELD_BYTES_MAX = 2 * RECENT_BYTES_MAX
 const HELD_BLOCKS_MAX = 4_096
+
+/** The parts of files that make up a block or pack. */
+type Parts = Parameters<typeof readBlob>[2][number][]
 
 export class Supplier implements Disposable {
   readonly #folder: string
   readonly #closing = new AbortController()
   /** Fires when the connection to the agent ends, with the reason. */
   readonly closed: AbortSignal
-  #blobs = new Map<string, Uint8Array | (Block & { path: string })>()
+  #blobs = new Map<string, Uint8Array | Parts>()
   /** Oldest first. */
   readonly #held = new Map<string, Uint8Array>()
   #heldBytes = 0
@@ -42,12 +47,20 @@ export class Supplier implements Disposable {
     return first.source
   }
 
-  /** Replaces what is on offer, and returns the digest of its manifest. `recent` blocks stay available after their files change. */
+  /** Replaces what is on offer, and returns the digest of its manifest. `recent` blobs stay available after their files change. */
   offer(entries: readonly Entry[], recent: ReadonlyMap<string, Uint8Array>): string {
     const { manifest, pages } = this.#encode(entries)
     this.#blobs = new Map()
-    for (const file of filesOf(entries))
-      for (const block of blocksOf(file)) this.#blobs.set(block.digest, { ...block, path: file.path })
+    let members: Parts = []
+    for (const file of filesOf(entries)) {
+      const { path, sizeBytes, pack } = file
+      if (pack?.offset === 0) {
+        members = []
+        this.#blobs.set(pack.digest, members)
+      }
+      if (pack) members.push({ path, sizeBytes, offset: 0 })
+      else for (const block of blocksOf(file)) this.#blobs.set(block.digest, [{ ...block, path }])
+    }
     for (const bytes of [manifest, ...pages]) this.#blobs.set(hash('sha256', bytes), bytes)
     for (const [digest, bytes] of recent) if (this.#blobs.has(digest)) this.#hold(digest, bytes)
     return hash('sha256', manifest)
@@ -79,18 +92,26 @@ export class Supplier implements Disposable {
     // Sends the headers now: the agent would time out during a long first scan.
     yield new Uint8Array(0)
     for await (const request of requests) {
-      const bytes = 'digest' in request ? await this.#read(request.digest).catch(() => undefined) : undefined
-      const length = Buffer.alloc(4)
-      length.writeUInt32BE(bytes?.byteLength ?? 0)
-      yield length
-      if (bytes) yield bytes
+      const bytes = 'digest' in request ? this.#read(request.digest) : undefined
+      yield* framed(bytes ?? new Uint8Array(0))
     }
   }
 
-  async #read(digest: string): Promise<Uint8Array | undefined> {
+  #read(digest: string): Uint8Array | undefined {
     const blob = this.#held.get(digest) ?? this.#blobs.get(digest)
     if (blob === undefined || blob instanceof Uint8Array) return blob
-    using root = new Directory(this.#folder)
-    return await root.block(blob.path, blob)
+    try {
+      using root = new Directory(this.#folder)
+      return readBlob(root, digest, blob)
+    } catch {
+      return undefined
+    }
   }
+}
+
+/** A blob as the agent reads it from a source. */
+export function framed(bytes: Uint8Array): Uint8Array[] {
+  const length = Buffer.alloc(4)
+  length.writeUInt32BE(bytes.byteLength)
+  return [length, bytes]
 }

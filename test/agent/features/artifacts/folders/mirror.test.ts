@@ -7,12 +7,14 @@ import * as fc from 'fast-check'
 import { afterAll, afterEach, beforeAll, describe, expect, it, vi } from 'vitest'
 import { AgentError } from '../../../../../agent/base/error.ts'
 import { Directory, unlessGone } from '../../../../../agent/features/artifacts/folders/commands/directory.ts'
+import { Hashes } from '../../../../../agent/features/artifacts/folders/commands/hashes.ts'
 import { Mirror } from '../../../../../agent/features/artifacts/folders/commands/mirror.ts'
 import { Mounts } from '../../../../../agent/features/artifacts/folders/commands/mounts.ts'
 import { Notes } from '../../../../../agent/features/artifacts/folders/commands/notes.ts'
+import { readBlob } from '../../../../../agent/features/artifacts/folders/commands/open-file.ts'
 import { Receipts } from '../../../../../agent/features/artifacts/folders/commands/receipts.ts'
-import { Hashes, listFolder } from '../../../../../agent/features/artifacts/folders/commands/scan.ts'
-import { blockBytesOf, type Entry, parentOf } from '../../../../../protocols/artifact/tree.ts'
+import { listFolder } from '../../../../../agent/features/artifacts/folders/commands/scan.ts'
+import { type Entry, parentOf } from '../../../../../protocols/artifact/tree.ts'
 import { needs } from '../../../../support/needs.ts'
 
 vi.mock('node:fs', async (original) => {
@@ -66,7 +68,7 @@ const round = fc.record({ entries: tree, blocks: fc.nat(3), path: fc.constantFro
 async function update(root: Directory, entries: Entry[], onBlock = () => {}, origin = 'nas'): Promise<void> {
   const receipts = new Receipts(root.path, { origin })
   receipts.load()
-  const mirror = new Mirror({ root, entries, receipts, onKept() {}, signal: new AbortController().signal })
+  const mirror = new Mirror({ root, entries, version: 2, receipts, onKept() {}, signal: new AbortController().signal })
   try {
     await mirror.update(async function* (blobs) {
       if (blobs.some(({ digest }) => digest === hash('sha256', 'out'))) throw new AgentError('not-found', 'unavailable')
@@ -75,7 +77,7 @@ async function update(root: Directory, entries: Entry[], onBlock = () => {}, ori
         yield Buffer.from(TEXTS.find((text) => hash('sha256', text) === digest) ?? '')
       }
     })
-    receipts.finish(entries)
+    receipts.finish(entries, 2)
   } catch (error) {
     if (error !== BROKEN) throw error
   }
@@ -94,7 +96,7 @@ it('a scan may skip an unreadable path only if it is known to be new', async () 
   await update(root, treeOf(['directory', 'none', 'one']))
   const hashes = new Hashes(root.path)
   expect(hashes.newPaths()('a/b')).toBe(false)
-  await hashes.entriesOf(root, await listFolder(root), () => {})
+  await Array.fromAsync(hashes.scan(root, await listFolder(root), () => {}).blobs)
   expect(['', 'a', 'a/a', 'a/b'].filter(new Hashes(root.path).newPaths())).toEqual(['a/b'])
 })
 
@@ -171,7 +173,7 @@ describe('a mirror', () => {
     }
     await expect(update(root, treeOf(['directory', 'none', 'two']), swap)).rejects.toThrow('a/a changed')
     expect(outsideTimes()).toEqual(before)
-    expect(await root.block('a/a', { digest: hash('sha256', 'one'), offset: 0, sizeBytes: 3 })).toBeUndefined()
+    expect(readBlob(root, hash('sha256', 'one'), [{ path: 'a/a', offset: 0, sizeBytes: 3 }])).toBeUndefined()
   })
 
   it('does not mistake an older copy at the same path for local edits', async () => {
@@ -292,7 +294,7 @@ describe('a mirror', () => {
     using root = fresh()
     fs.writeFileSync(join(root.path, 'a'), 'out')
     const blocks = hash('sha256', 'out').repeat(2)
-    const guesses = treeOf(['out']).map((entry) => ({ ...entry, blocks, sizeBytes: blockBytesOf(1) + 1 }))
+    const guesses = treeOf(['out']).map((entry) => ({ ...entry, blocks, lengths: [2, 2], sizeBytes: 4 }))
     await expect(update(root, guesses)).rejects.toThrow('unavailable')
   })
 

@@ -1,0 +1,202 @@
+/**
+ * Finds a base for each blob of a folder: the bytes at the same place in an earlier version that is still cached. A
+ * member then sends only the difference (engine/content/fetch/deltas.ts).
+ *
+ * Only the pages in which two versions differ are read, so the cost follows the changes and not the folder's size.
+ */
+import { CID } from 'multiformats/cid'
+import { blobOf, type Digest } from '../../../protocols/artifact/artifact.ts'
+import { BLOCK_BYTES_MAX } from '../../../protocols/artifact/blocks.ts'
+import {
+  type Block,
+  blobsOf,
+  blocksOf,
+  entriesIn,
+  type FileEntry,
+  filesOf,
+  pagesOf,
+  type SizedBlob,
+  totalBytesOf,
+} from '../../../protocols/artifact/tree.ts'
+import { BoundedMap } from '../../../protocols/bounded-map.ts'
+import { firstIndex } from '../../../protocols/first-index.ts'
+import { withTimeout } from '../../base/abort.ts'
+import { eachInSlices } from '../../base/slices.ts'
+import type { BlobHolder, FetchOptions } from '../../engine/content/content.ts'
+import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
+import type { Content } from '../../engine/content/start.ts'
+import type { Catalogs } from './catalogs.ts'
+import { readManifest, readWhole } from './stored-manifests.ts'
+
+/** A smaller blob is fetched sooner than its base is found. */
+const BLOB_BYTES_MIN = 16 * 1024
+/** The latest cached version may lack a blob, if no file of it was needed. */
+const VERSIONS_MAX = 3
+/** Added at both ends of a base, since edits move the bytes that follow them. */
+const MARGIN_BYTES = 64 * 1024
+/** Of the pages that only one version has: about 150,000 entries. */
+const COMPARED_BYTES_MAX = 16 * 1024 * 1024
+/** A folder is fetched in many requests, which share a comparison for this long. */
+const KEPT = { ms: 60_000, count: 4 * VERSIONS_MAX }
+
+type Holder = Pick<BlobHolder, 'open'>
+type Range = { from: number; to: number }
+/** `blobs` are those of the earlier version, laid end to end. Each later blob resembles a range of that sequence. */
+type Likeness = { blobs: Block[]; ranges: Map<Digest, Range> }
+type Versions = { before: Digest; after: Digest }
+
+export class Bases {
+  readonly #content: Pick<Content, 'blobs' | 'isFileIn'>
+  readonly #catalogs: Pick<Catalogs, 'byMembers' | 'open'>
+  readonly #comparisons = new BoundedMap<string, Comparison>(KEPT.count)
+
+  constructor(content: Pick<Content, 'blobs' | 'isFileIn'>, catalogs: Pick<Catalogs, 'byMembers' | 'open'>) {
+    this.#content = content
+    this.#catalogs = catalogs
+  }
+
+  /** Returns a function that gives the `base` for a page, block or pack of the folder with this CID. */
+  of(cid: CID | string, network: string): (blob: SizedBlob) => FetchOptions['base'] {
+    const { blobs, isFileIn } = this.#content
+    const isCached = (digest: Digest) => blobs.has(digest) && isFileIn(digest, network)
+    const holder: Holder = { open: async (digest) => (isCached(digest) ? await blobs.open(digest) : undefined) }
+    const records = network === OPEN_NETWORK_ID ? [] : this.#catalogs.byMembers(cid.toString(), network)
+    const earlier = records
+      .map((one) => this.#catalogs.open(one)?.body)
+      .flatMap((body) => (body?.type === 'folder' ? (body.earlier ?? []) : []))
+      .map((one) => blobOf(one.cid).digest)
+      .filter(isCached)
+      .slice(0, VERSIONS_MAX)
+    const read = async (digest: Digest) => {
+      const after = blobOf(CID.parse(cid.toString())).digest
+      for (const before of earlier) {
+        const base = await this.#comparisonOf({ before, after }, network, holder).baseOf(digest)
+        if (base) return base
+      }
+      return undefined
+    }
+    return ({ digest, sizeBytes }) =>
+      earlier.length > 0 && sizeBytes >= BLOB_BYTES_MIN ? () => read(digest) : undefined
+  }
+
+  #comparisonOf(versions: Versions, network: string, holder: Holder): Comparison {
+    const key = `${network} ${versions.before} ${versions.after}`
+    const known = this.#comparisons.get(key)
+    if (known) return known
+    const comparison = new Comparison(versions, holder)
+    this.#comparisons.set(key, comparison)
+    setTimeout(() => this.#comparisons.delete(key), KEPT.ms).unref()
+    return comparison
+  }
+}
+
+class Comparison {
+  readonly #holder: Holder
+  readonly #signal = withTimeout(2 * KEPT.ms)
+  readonly #lists: Promise<[SizedBlob[], SizedBlob[]]>
+  #pages: Promise<Likeness> | undefined
+  #files: Promise<Likeness> | undefined
+
+  constructor({ before, after }: Versions, holder: Holder) {
+    this.#holder = holder
+    this.#lists = Promise.all([this.#pagesOf(before), this.#pagesOf(after)])
+  }
+
+  /** Undefined unless most of the base is cached. Whatever cannot be read only costs a larger transfer. */
+  async baseOf(digest: Digest): Promise<Uint8Array | undefined> {
+    const [before, after] = await this.#lists
+    this.#pages ??= likenessOf([asFile(before)], [asFile(after)])
+    const isPage = after.some((page) => page.digest === digest)
+    if (!isPage) this.#files ??= this.#compareFiles(before, after)
+    const likeness = await (isPage ? this.#pages : this.#files)
+    const range = likeness?.ranges.get(digest)
+    return range && (await this.#read(likeness?.blobs ?? [], range).catch(() => undefined))
+  }
+
+  /** None for a tree of version 1, whose blobs are cut at other places. */
+  async #pagesOf(digest: Digest): Promise<SizedBlob[]> {
+    const listing = readManifest(this.#holder, digest, this.#signal)
+    return await listing.then((one) => (one.type === 'tree' && one.v === 2 ? pagesOf(one) : [])).catch(() => [])
+  }
+
+  async #compareFiles(before: SizedBlob[], after: SizedBlob[]): Promise<Likeness> {
+    const filesOnlyIn = async (pages: SizedBlob[], others: SizedBlob[]) => {
+      const shared = new Set(others.map(({ digest }) => digest))
+      const files: FileEntry[][] = []
+      let leftBytes = COMPARED_BYTES_MAX
+      for (const { digest, sizeBytes } of pages.filter((page) => !shared.has(page.digest))) {
+        leftBytes -= sizeBytes
+        if (leftBytes < 0) break
+        const reading = readWhole(this.#holder, digest, this.#signal)
+        files.push(await reading.then((page) => filesOf(entriesIn(page, 2))).catch(() => []))
+      }
+      return files.flat()
+    }
+    const earlier = await filesOnlyIn(before, after)
+    return await likenessOf(earlier, earlier.length > 0 ? await filesOnlyIn(after, before) : [])
+  }
+
+  async #read(blobs: readonly Block[], range: Range): Promise<Uint8Array | undefined> {
+    const from = Math.max(0, range.from - MARGIN_BYTES)
+    const to = Math.min(range.to, range.from + BLOCK_BYTES_MAX) + MARGIN_BYTES
+    const chunks: Uint8Array[] = []
+    for (const { digest, offset } of blobs.slice(indexAt(blobs, from), indexAt(blobs, to) + 1)) {
+      const source = await this.#holder.open(digest)
+      const start = Math.max(0, from - offset)
+      const length = Math.min(source?.sizeBytes ?? 0, to - offset) - start
+      try {
+        if (source && length > 0) chunks.push(...(await Array.fromAsync(source.read(start, length, this.#signal))))
+      } finally {
+        await source?.close?.()
+      }
+    }
+    const base = Buffer.concat(chunks)
+    const wantedBytes = Math.min(range.to - range.from, BLOCK_BYTES_MAX)
+    return base.byteLength > 0 && 2 * base.byteLength >= wantedBytes ? base : undefined
+  }
+}
+
+/** A pack resembles the earlier versions of its files. A block resembles what followed the last block that both versions have. */
+async function likenessOf(before: readonly FileEntry[], after: readonly FileEntry[]): Promise<Likeness> {
+  const blobs: Block[] = []
+  const ranges = new Map<Digest, Range>()
+  const byPath = new Map<string, Range>()
+  const byDigest = new Map<Digest, number>()
+  let [fileOffset, blobOffset] = [0, 0]
+  await eachInSlices(before, ({ path, sizeBytes }) => {
+    byPath.set(path, { from: fileOffset, to: fileOffset + sizeBytes })
+    fileOffset += sizeBytes
+  })
+  await eachInSlices(blobsOf(before), ({ digest, sizeBytes }) => {
+    blobs.push({ digest, sizeBytes, offset: blobOffset })
+    byDigest.set(digest, blobOffset)
+    blobOffset += sizeBytes
+  })
+  await eachInSlices(after, (file) => {
+    const earlier = byPath.get(file.path)
+    if (earlier === undefined) return
+    if (file.pack) {
+      ranges.set(file.pack.digest, { from: ranges.get(file.pack.digest)?.from ?? earlier.from, to: earlier.to })
+      return
+    }
+    let from = earlier.from
+    for (const { digest, sizeBytes } of blocksOf(file)) {
+      from = byDigest.get(digest) ?? from
+      if (from < earlier.to) ranges.set(digest, { from, to: Math.min(earlier.to, from + sizeBytes) })
+      from += sizeBytes
+    }
+  })
+  return { blobs, ranges }
+}
+
+/** Pages are compared like the blocks of one file. */
+function asFile(pages: readonly SizedBlob[]): FileEntry {
+  const blocks = pages.map(({ digest }) => digest).join('')
+  const lengths = pages.map(({ sizeBytes }) => sizeBytes)
+  return { type: 'file', path: '', mode: 0, mtimeMs: 0, sizeBytes: totalBytesOf(pages), blocks, lengths }
+}
+
+/** The first blob that ends after this offset. */
+function indexAt(blobs: readonly Block[], offset: number): number {
+  return firstIndex(blobs, (one) => one.offset + one.sizeBytes > offset)
+}
