@@ -17,6 +17,7 @@ const NAMES = [
 
   'transfer',
   'folders',
+  'rsync',
   'volumes',
   'forward',
   'vpn',

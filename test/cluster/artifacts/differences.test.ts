@@ -87,7 +87,7 @@ it('sends differences to `get` and `pin`, and the result is served on when the p
   await expectSame('docs', lab.path('got'))
 
   await nas.end('SIGTERM')
-  laptop = await lab.restart(await laptop.end('SIGTERM').then(() => laptop))
+  laptop = await lab.restart(laptop)
   const { peerId } = await laptop.status()
   await expect.poll(async () => (await pi.status()).peers.map((one) => one.peerId)).toEqual([peerId])
   expect(await cost(pi, 'pin', 'docs')).toBeLessThan(200_000)
