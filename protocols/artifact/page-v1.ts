@@ -6,7 +6,7 @@ import { hexOf } from '../hex.ts'
 import { HASH_BYTES } from '../pieces/tree.ts'
 import { TIME_MS_MAX } from './artifact.ts'
 import { chunkingOf } from './blocks.ts'
-import type { Entry } from './tree.ts'
+import type { Entry } from './entry.ts'
 
 const ENTRIES_MAX = 512
 /** An entry is a map of up to six fields. */

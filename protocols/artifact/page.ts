@@ -8,7 +8,7 @@ import { WireError } from '../error.ts'
 import { HASH_BYTES } from '../pieces/tree.ts'
 import { TIME_MS_MAX } from './artifact.ts'
 import { BLOCK_BYTES_MAX } from './blocks.ts'
-import type { Entry, FileEntry } from './tree.ts'
+import type { Entry, FileEntry } from './entry.ts'
 
 const ENTRIES_MAX = 4_096
 /** As in `st_mode`. The setuid, setgid and sticky bits cannot be expressed. */

@@ -8,8 +8,9 @@ import { hash } from 'node:crypto'
 import { WireError } from '../error.ts'
 import { hexOf } from '../hex.ts'
 import { BLOB_BYTES_MAX, HASH_BYTES } from '../pieces/tree.ts'
-import { type Digest, encodeManifest, PAGES_MAX, type TreeManifest } from './artifact.ts'
+import { encodeManifest, PAGES_MAX, type TreeManifest } from './artifact.ts'
 import { endsPage, type TreeVersion } from './blocks.ts'
+import type { Block, Entry, FileContent, FileEntry, SizedBlob } from './entry.ts'
 import { decodePage, encodePage } from './page.ts'
 import { decodePageV1 } from './page-v1.ts'
 
@@ -25,29 +26,6 @@ const NAME = '(?!\\.\\.?(?:/|$))[^/\\0]{1,255}'
 const PATH_PATTERN = new RegExp(`^${NAME}(?:/${NAME}){0,${DEPTH_MAX - 1}}$`)
 const PAGE_FULL = { entries: 2_048, bytes: MIB / 2 }
 const DIGEST_LENGTH = 2 * HASH_BYTES
-
-export type SizedBlob = { digest: Digest; sizeBytes: number }
-export type Block = SizedBlob & { offset: number }
-
-export type FileEntry = {
-  type: 'file'
-  path: string
-  mtimeMs: number
-  mode: number
-  sizeBytes: number
-  /** The digests of its blocks, concatenated. */
-  blocks: string
-  /** The lengths of its blocks, if it has several. */
-  lengths?: number[]
-  /** The blob that holds its one block together with others, and the offset there. */
-  pack?: Block
-}
-/** The folder itself has the empty path. */
-export type Entry =
-  | FileEntry
-  | { type: 'directory'; path: string; mtimeMs: number; mode: number }
-  | { type: 'link'; path: string; mtimeMs: number; target: string }
-export type FileContent = Pick<FileEntry, 'sizeBytes' | 'blocks' | 'lengths'>
 
 /** Encodes entries that are sorted by path. @throws {WireError} if a reader would reject them. */
 export function encodeTree(entries: readonly Entry[]): { manifest: Uint8Array; pages: Uint8Array[] } {

@@ -6,43 +6,69 @@
  */
 import { promisify } from 'node:util'
 import { constants, crc32, zstdCompress, zstdDecompress } from 'node:zlib'
-import { type Chunking, chunkLength } from '../chunking.ts'
+import { chunkLength } from '../chunking.ts'
 import { WireError } from '../error.ts'
 
-/** An edit costs about 2 KB before compression, and the checksums are 0.3 % of the base. */
-const CHUNKING: Chunking = { minBytes: 512, maxBytes: 8_192, bits: 10 }
-const CHECKSUM_BYTES = 4
-/** Enough for the smallest chunks of 4 MiB. */
-export const CHECKSUMS_BYTES_MAX = 8_192 * CHECKSUM_BYTES
+const MIB = 1024 * 1024
+/** A chunk has 1.5 times 2^bits bytes on average. With the fewest, an edit costs about 2 KB, and the checksums are 0.4 % of the base. */
+export const CHUNK_BITS = { min: 10, max: 19 }
+const CHUNKS_MAX = 0xffff
+/** The checksums of a larger base would not fit. */
+export const BASE_BYTES_MAX = CHUNKS_MAX * 2 ** CHUNK_BITS.max
+/** A CRC-32, and the low 16 bits of the length. */
+const CHECKSUM_BYTES = 6
+export const CHECKSUMS_BYTES_MAX = CHUNKS_MAX * CHECKSUM_BYTES
+export const SEGMENT_BYTES_MAX = 4 * MIB
+/** Bytes that are cut at once: more than the largest chunk, and a mebibyte less than a segment. */
+const WINDOW_BYTES = 3 * MIB
 /** The first of the base's chunks to copy, their number, and the length of the new bytes that follow. */
 const STEP_BYTES = 2 + 2 + 4
 /** 8 MiB. */
 const WINDOW_LOG_MAX = 23
 
-export class Base {
-  readonly checksums: Uint8Array
-  readonly #bytes: Uint8Array
-  /** Where each chunk begins, and where the last one ends. */
-  readonly #offsets = [0]
+type Chunks = AsyncIterable<Uint8Array> | Iterable<Uint8Array>
+export type BaseSource = { sizeBytes: number; read(offset: number, length: number): Chunks }
+/** A part of a difference, which yields `sizeBytes` bytes. */
+export type Segment = { sizeBytes: number; encoded: Uint8Array }
+/** Whole chunks, each with the offset at which it ends. */
+type Window = { bytes: Buffer; chunks: { checksum: number; end: number }[] }
 
-  constructor(bytes: Uint8Array) {
-    const chunks = [...chunksOf(bytes).take(CHECKSUMS_BYTES_MAX / CHECKSUM_BYTES)]
-    const checksums = Buffer.alloc(CHECKSUM_BYTES * chunks.length)
-    for (const [index, { checksum, end }] of chunks.entries()) {
-      checksums.writeUInt32BE(checksum, CHECKSUM_BYTES * index)
-      this.#offsets.push(end)
+export class Base {
+  readonly bits: number
+  readonly checksums: Uint8Array
+  readonly #source: BaseSource
+  /** Where each chunk begins, and where the last one ends. */
+  readonly #offsets: number[]
+
+  /** Reads the whole source, which has at most BASE_BYTES_MAX. */
+  static async of(source: BaseSource): Promise<Base> {
+    const bits = Math.max(CHUNK_BITS.min, Math.ceil(Math.log2(source.sizeBytes / CHUNKS_MAX)))
+    const checksums = Buffer.alloc(Math.min(CHUNKS_MAX, Math.ceil(source.sizeBytes / 2 ** (bits - 1))) * CHECKSUM_BYTES)
+    const offsets = [0]
+    for await (const { chunks } of windowsOf(source.read(0, source.sizeBytes), bits)) {
+      const start = offsets.at(-1) ?? 0
+      for (const { checksum, end } of chunks.slice(0, CHUNKS_MAX + 1 - offsets.length)) {
+        checksums.writeUIntBE(checksum, CHECKSUM_BYTES * (offsets.length - 1), CHECKSUM_BYTES)
+        offsets.push(start + end)
+      }
     }
-    this.checksums = checksums
-    this.#bytes = bytes
+    return new Base(source, bits, checksums.subarray(0, CHECKSUM_BYTES * (offsets.length - 1)), offsets)
   }
 
-  /** The `sizeBytes` bytes that a difference describes. @throws {WireError} `malformed` */
-  async apply(delta: Uint8Array, sizeBytes: number): Promise<Uint8Array> {
+  private constructor(source: BaseSource, bits: number, checksums: Uint8Array, offsets: number[]) {
+    this.#source = source
+    this.bits = bits
+    this.checksums = checksums
+    this.#offsets = offsets
+  }
+
+  /** The bytes that a segment describes. @throws {WireError} `malformed` */
+  async apply({ sizeBytes, encoded }: Segment): Promise<Uint8Array> {
     const options = {
-      maxOutputLength: deltaBytesMax(sizeBytes),
+      maxOutputLength: encodedBytesMax(sizeBytes),
       params: { [constants.ZSTD_d_windowLogMax]: WINDOW_LOG_MAX },
     }
-    const steps = await promisify(zstdDecompress)(delta, options).catch((cause: unknown) => {
+    const steps = await promisify(zstdDecompress)(encoded, options).catch((cause: unknown) => {
       throw new WireError('malformed', 'a difference that cannot be decompressed', { cause })
     })
     const result = Buffer.allocUnsafe(sizeBytes)
@@ -52,8 +78,10 @@ export class Base {
       const [from, to] = [this.#offsets[first], this.#offsets[first + steps.readUInt16BE(at + 2)]]
       const newBytes = steps.readUInt32BE(at + 4)
       if (from === undefined || to === undefined || filled + to - from + newBytes > sizeBytes) break
-      result.set(this.#bytes.subarray(from, to), filled)
-      filled += to - from
+      for await (const chunk of to > from ? this.#source.read(from, to - from) : []) {
+        result.set(chunk, filled)
+        filled += chunk.byteLength
+      }
       filled += steps.copy(result, filled, at + STEP_BYTES, at + STEP_BYTES + newBytes)
       at += STEP_BYTES + newBytes
     }
@@ -63,51 +91,68 @@ export class Base {
   }
 }
 
-/** Describes `bytes` to a requester whose base has these checksums. */
-export async function encodeDelta(bytes: Uint8Array, checksums: Uint8Array): Promise<Uint8Array> {
+/** Describes pieces to a requester whose base has these checksums. @throws {WireError} `malformed` */
+export async function* segmentsOf(pieces: Chunks, bits: number, checksums: Uint8Array): AsyncGenerator<Segment> {
+  if (checksums.byteLength % CHECKSUM_BYTES !== 0) throw new WireError('malformed', 'a truncated list of checksums')
   const list = Buffer.from(checksums)
-  const known = Array.from({ length: list.byteLength / CHECKSUM_BYTES }, (_, at) =>
-    list.readUInt32BE(CHECKSUM_BYTES * at),
-  )
+  const length = list.byteLength / CHECKSUM_BYTES
+  const known = Array.from({ length }, (_, at) => list.readUIntBE(CHECKSUM_BYTES * at, CHECKSUM_BYTES))
   const indices = new Map(known.map((checksum, index) => [checksum, index]))
-  let step = { first: 0, count: 0, from: 0, to: 0 }
-  const steps = [step]
-  for (const { checksum, end } of chunksOf(bytes)) {
-    const first = indices.get(checksum)
-    if (first === undefined) step.to = end
-    else if (step.from === step.to && known[step.first + step.count] === checksum) {
-      step.count++
-      step.from = step.to = end
-    } else {
-      step = { first, count: 1, from: end, to: end }
-      steps.push(step)
+  for await (const { bytes, chunks } of windowsOf(pieces, bits)) {
+    let step = { first: 0, count: 0, from: 0, to: 0 }
+    const steps = [step]
+    for (const { checksum, end } of chunks) {
+      const first = indices.get(checksum)
+      if (first === undefined) step.to = end
+      else if (step.from === step.to && known[step.first + step.count] === checksum) {
+        step.count++
+        step.from = step.to = end
+      } else {
+        step = { first, count: 1, from: end, to: end }
+        steps.push(step)
+      }
     }
+    const parts = steps.flatMap(({ first, count, from, to }) => {
+      const head = Buffer.alloc(STEP_BYTES)
+      head.writeUInt16BE(first)
+      head.writeUInt16BE(count, 2)
+      head.writeUInt32BE(to - from, 4)
+      return [head, bytes.subarray(from, to)]
+    })
+    yield { sizeBytes: bytes.byteLength, encoded: await promisify(zstdCompress)(Buffer.concat(parts)) }
   }
-  const parts = steps.flatMap(({ first, count, from, to }) => {
-    const head = Buffer.alloc(STEP_BYTES)
-    head.writeUInt16BE(first)
-    head.writeUInt16BE(count, 2)
-    head.writeUInt32BE(to - from, 4)
-    return [head, bytes.subarray(from, to)]
-  })
-  return await promisify(zstdCompress)(Buffer.concat(parts))
 }
 
-/** The most that a difference for so many bytes may take, compressed or not. */
-export function deltaBytesMax(sizeBytes: number): number {
+/** The most that a segment for so many bytes may take, compressed or not. */
+export function encodedBytesMax(sizeBytes: number): number {
   return sizeBytes + Math.ceil(sizeBytes / 64) + 128
 }
 
-export function areChecksums(value: unknown): value is Uint8Array {
-  return (
-    value instanceof Uint8Array && value.byteLength <= CHECKSUMS_BYTES_MAX && value.byteLength % CHECKSUM_BYTES === 0
-  )
-}
-
-function* chunksOf(bytes: Uint8Array): Generator<{ checksum: number; end: number }> {
-  for (let from = 0; from < bytes.byteLength;) {
-    const end = from + chunkLength(bytes, from, CHUNKING)
-    yield { checksum: crc32(bytes.subarray(from, end)), end }
-    from = end
+async function* windowsOf(source: Chunks, bits: number): AsyncGenerator<Window> {
+  const chunking = { minBytes: 2 ** (bits - 1), maxBytes: Math.min(2 ** (bits + 3), 2 * MIB), bits }
+  let waiting: Uint8Array[] = []
+  let waitingBytes = 0
+  /** Leaves the bytes that may belong to a chunk which has not arrived in full. */
+  const cut = (leftBytesMax: number): Window => {
+    const bytes = Buffer.concat(waiting)
+    const chunks: Window['chunks'] = []
+    let from = 0
+    while (bytes.byteLength - from > leftBytesMax) {
+      const length = chunkLength(bytes, from, chunking)
+      const checksum = crc32(bytes.subarray(from, from + length)) * 0x1_0000 + (length % 0x1_0000)
+      from += length
+      chunks.push({ checksum, end: from })
+    }
+    waiting = [bytes.subarray(from)]
+    waitingBytes = bytes.byteLength - from
+    return { bytes: bytes.subarray(0, from), chunks }
   }
+  for await (const bytes of source)
+    for (let at = 0; at < bytes.byteLength; at += MIB) {
+      const part = bytes.subarray(at, at + MIB)
+      waiting.push(part)
+      waitingBytes += part.byteLength
+      if (waitingBytes >= WINDOW_BYTES) yield cut(chunking.maxBytes)
+    }
+  if (waitingBytes > 0) yield cut(0)
 }

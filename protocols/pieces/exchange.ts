@@ -8,7 +8,7 @@ import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import { FRAME_BYTES_MAX, type Frames } from '../frame.ts'
-import { areChecksums, CHECKSUMS_BYTES_MAX } from './delta.ts'
+import { type Base, CHECKSUMS_BYTES_MAX, CHUNK_BITS, encodedBytesMax, SEGMENT_BYTES_MAX } from './delta.ts'
 import { LIST_STATEMENT_BYTES_MAX } from './list-statement.ts'
 import {
   BLOB_BYTES_MAX,
@@ -32,8 +32,8 @@ export const GET_PIECES_MAX = 16
 export const ASKERS_MAX = 16
 /** A peer id as text is shorter. */
 const PEER_ID_CHARS_MAX = 128
-/** The largest request has the checksums of a base, a network and a repository. */
-const REQUEST_BYTES_MAX = CHECKSUMS_BYTES_MAX + 4 * 1024
+/** The largest request is 64 digests of 34 bytes, a network and a repository. */
+const REQUEST_BYTES_MAX = 4 * 1024
 
 const bytesUpTo = (bytesMax: number) =>
   z.custom<Uint8Array>((value) => value instanceof Uint8Array && value.byteLength <= bytesMax, 'not bytes, or too many')
@@ -64,7 +64,13 @@ const requestSchema = z.discriminatedUnion('op', [
     ...scope,
   }),
   z.object({ op: z.literal('get'), ...run, ...scope }),
-  z.object({ op: z.literal('delta'), ...run, base: z.custom<Uint8Array>(areChecksums, 'not checksums'), ...scope }),
+  z.object({
+    op: z.literal('delta'),
+    ...run,
+    count: index.min(1),
+    bits: z.int().min(CHUNK_BITS.min).max(CHUNK_BITS.max),
+    ...scope,
+  }),
 ])
 /** Any request, known here or not: a later version may ask more. */
 const anyRequest = z.looseObject({ op: z.string().max(32) })
@@ -106,11 +112,15 @@ const hashesAnswer = z.object({
   signed: bytesUpTo(LIST_STATEMENT_BYTES_MAX).exactOptional(),
 })
 const getAnswer = z.object({ lengthBytes: z.int().min(1) })
+const deltaAnswer = z.object({ ready: z.literal(true) })
+const segmentHead = getAnswer.extend({ sizeBytes: z.int().min(1).max(SEGMENT_BYTES_MAX) })
 
 export type PieceRequest = z.infer<typeof requestSchema>
 export type DeltaRequest = Extract<PieceRequest, { op: 'delta' }>
-/** What follows the answer to a `get` or `delta`. */
+/** Raw bytes, whose length goes into the frame before them. */
 export type Bytes = { lengthBytes: number; chunks: AsyncIterable<Uint8Array> }
+/** Yields the segments of a difference from a base with these checksums. */
+export type Delta = (checksums: Uint8Array) => AsyncIterable<Bytes & { sizeBytes: number }>
 export type BlobUse = z.infer<typeof blobUse>
 export type Refused = { error: keyof typeof REFUSALS }
 /** What a peer says it has of a blob. */
@@ -244,9 +254,20 @@ export class PieceAsker {
     await this.#ask({ op: 'get', digest, from, count }, signal)
   }
 
-  /** Asks for the first `count` pieces as a difference from a base with these checksums. `readGet` reads the answer. */
-  async askDelta(digest: Uint8Array, count: number, base: Uint8Array, signal: AbortSignal): Promise<void> {
-    await this.#ask({ op: 'delta', digest, from: 0, count, base }, signal)
+  /** Asks for the first `count` pieces as a difference from a base. `readSegment` reads the answer. */
+  async askDelta(digest: Uint8Array, count: number, { bits, checksums }: Base, signal: AbortSignal): Promise<void> {
+    await this.#ask({ op: 'delta', digest, from: 0, count, bits }, signal)
+    decodeAnswer(await this.#read(signal), deltaAnswer)
+    await this.#frames.write(checksums, signal)
+  }
+
+  /** How many bytes follow, for `readInto` to read, and how many of the `missingBytes` they yield. */
+  async readSegment(missingBytes: number, signal: AbortSignal): Promise<z.infer<typeof segmentHead>> {
+    const head = decodeCbor(await this.#read(signal), segmentHead)
+    // Segments of a few bytes would let a peer take for ever.
+    const isSized = head.sizeBytes <= missingBytes && head.sizeBytes >= Math.min(missingBytes, PIECE_BYTES)
+    if (isSized && head.lengthBytes <= encodedBytesMax(head.sizeBytes)) return head
+    throw new WireError('malformed', 'a segment of the wrong size')
   }
 
   /** The answer to the oldest `askGet` not yet answered: how many bytes of pieces follow, for `readInto` to read. */
@@ -337,7 +358,7 @@ export type PieceHolder = {
     network: Uint8Array | undefined,
     use?: BlobUse,
   ): Promise<Bytes | Refused>
-  delta?(request: DeltaRequest, signal: AbortSignal): Promise<Bytes | Refused>
+  delta?(request: DeltaRequest, signal: AbortSignal): Promise<Delta | Refused>
 }
 
 /**
@@ -353,6 +374,14 @@ export async function answerPieces(
   signal: AbortSignal,
   onProgress: (writtenBytes: number) => void,
 ): Promise<void> {
+  const send = async ({ chunks, ...head }: Bytes) => {
+    await frames.write(encodeCbor(head), signal)
+    for await (const chunk of chunks) {
+      const { byteLength } = chunk
+      await frames.writeBytes(chunk, signal)
+      onProgress(byteLength)
+    }
+  }
   for (;;) {
     const bytes = await frames.read(signal, REQUEST_BYTES_MAX)
     if (!bytes) return
@@ -365,22 +394,17 @@ export async function answerPieces(
     } else if (request.op === 'hashes') {
       const { digest, from, count, network, op: _op, ...use } = request
       await frames.write(encodeCbor(await holder.hashes(digest, from, count, signal, network, use)), signal)
-    } else {
+    } else if (request.op === 'get') {
       const { digest, from, count, network, op: _op, ...use } = request
-      const answer =
-        request.op === 'get'
-          ? await holder.get(digest, from, count, signal, network, use)
-          : ((await holder.delta?.(request, signal)) ?? { error: 'unknown' })
-      if ('error' in answer) {
-        await frames.write(encodeCbor(answer), signal)
-        continue
-      }
-      await frames.write(encodeGetAnswer(answer.lengthBytes), signal)
-      for await (const chunk of answer.chunks) {
-        const { byteLength } = chunk
-        await frames.writeBytes(chunk, signal)
-        onProgress(byteLength)
-      }
+      const answer = await holder.get(digest, from, count, signal, network, use)
+      await ('error' in answer ? frames.write(encodeCbor(answer), signal) : send(answer))
+    } else {
+      const delta = (await holder.delta?.(request, signal)) ?? { error: 'unknown' }
+      await frames.write(encodeCbor('error' in delta ? delta : { ready: true }), signal)
+      if ('error' in delta) continue
+      const checksums = await frames.read(signal, CHECKSUMS_BYTES_MAX)
+      if (!checksums) return
+      for await (const segment of delta(checksums)) await send(segment)
     }
   }
 }

@@ -140,10 +140,10 @@ export type FetchOptions = {
   /** Total size of the blobs queued behind this one, probably for the same sources. */
   moreBytes?: number
   /**
-   * Reads bytes that resemble the blob, so that a member can send only the difference. They must be content that may be
+   * Opens bytes that resemble the blob, so that a member can send only the difference. They must be content that may be
    * served in this network, since the member learns their checksums.
    */
-  base?: (() => Promise<Uint8Array | undefined>) | undefined
+  base?: (() => Promise<BlobSource | undefined>) | undefined
   /** Fetch even if the blob is stored locally: for callers entitled only to what the network's peers provide. */
   evenIfHere?: boolean
   /**

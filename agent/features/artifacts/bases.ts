@@ -1,28 +1,19 @@
 /**
- * Finds a base for each blob of a folder: the bytes at the same place in an earlier version that is still cached. A
- * member then sends only the difference (engine/content/fetch/deltas.ts).
+ * Finds a base for a file, or for each blob of a folder: the bytes at the same place in an earlier version that is still
+ * cached. A member then sends only the difference (engine/content/fetch/deltas.ts).
  *
  * Only the pages in which two versions differ are read, so the cost follows the changes and not the folder's size.
  */
 import { CID } from 'multiformats/cid'
 import { blobOf, type Digest } from '../../../protocols/artifact/artifact.ts'
 import { BLOCK_BYTES_MAX } from '../../../protocols/artifact/blocks.ts'
-import {
-  type Block,
-  blobsOf,
-  blocksOf,
-  entriesIn,
-  type FileEntry,
-  filesOf,
-  pagesOf,
-  type SizedBlob,
-  totalBytesOf,
-} from '../../../protocols/artifact/tree.ts'
+import type { Block, FileEntry, SizedBlob } from '../../../protocols/artifact/entry.ts'
+import { blobsOf, blocksOf, entriesIn, filesOf, pagesOf, totalBytesOf } from '../../../protocols/artifact/tree.ts'
 import { BoundedMap } from '../../../protocols/bounded-map.ts'
 import { firstIndex } from '../../../protocols/first-index.ts'
 import { withTimeout } from '../../base/abort.ts'
 import { eachInSlices } from '../../base/slices.ts'
-import type { BlobHolder, FetchOptions } from '../../engine/content/content.ts'
+import type { BlobHolder, BlobSource, FetchOptions } from '../../engine/content/content.ts'
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
 import type { Content } from '../../engine/content/start.ts'
 import type { Catalogs } from './catalogs.ts'
@@ -42,7 +33,7 @@ const KEPT = { ms: 60_000, count: 4 * VERSIONS_MAX }
 type Holder = Pick<BlobHolder, 'open'>
 type Range = { from: number; to: number }
 /** `blobs` are those of the earlier version, laid end to end. Each later blob resembles a range of that sequence. */
-type Likeness = { blobs: Block[]; ranges: Map<Digest, Range> }
+type Likeness = { blobs: Block[]; ranges: Map<Digest, Range & { sizeBytes: number }> }
 type Versions = { before: Digest; after: Digest }
 
 export class Bases {
@@ -55,35 +46,58 @@ export class Bases {
     this.#catalogs = catalogs
   }
 
-  /** Returns a function that gives the `base` for a page, block or pack of the folder with this CID. */
+  /** Returns a function that gives the `base` for the file with this CID, or for a page, block or pack of that folder. */
   of(cid: CID | string, network: string): (blob: SizedBlob) => FetchOptions['base'] {
-    const { blobs, isFileIn } = this.#content
-    const isCached = (digest: Digest) => blobs.has(digest) && isFileIn(digest, network)
-    const holder: Holder = { open: async (digest) => (isCached(digest) ? await blobs.open(digest) : undefined) }
-    const records = network === OPEN_NETWORK_ID ? [] : this.#catalogs.byMembers(cid.toString(), network)
-    const earlier = records
-      .map((one) => this.#catalogs.open(one)?.body)
-      .flatMap((body) => (body?.type === 'folder' ? (body.earlier ?? []) : []))
-      .map((one) => blobOf(one.cid).digest)
-      .filter(isCached)
-      .slice(0, VERSIONS_MAX)
-    const read = async (digest: Digest) => {
-      const after = blobOf(CID.parse(cid.toString())).digest
+    const earlier = this.#earlier(cid, network)
+    const open = async (digest: Digest) => {
+      const { digest: after, isManifest } = blobOf(CID.parse(cid.toString()))
+      if (!isManifest) return await this.#cacheOf(network).open(earlier[0] ?? '')
       for (const before of earlier) {
-        const base = await this.#comparisonOf({ before, after }, network, holder).baseOf(digest)
-        if (base) return base
+        const base = await this.#comparisonOf({ before, after }, network).baseOf(digest)
+        if (base) return sourceOf(base)
       }
       return undefined
     }
     return ({ digest, sizeBytes }) =>
-      earlier.length > 0 && sizeBytes >= BLOB_BYTES_MIN ? () => read(digest) : undefined
+      earlier.length > 0 && sizeBytes >= BLOB_BYTES_MIN ? () => open(digest) : undefined
   }
 
-  #comparisonOf(versions: Versions, network: string, holder: Holder): Comparison {
+  /** The blobs of a folder that are not cached, although the blobs that they replace are. */
+  async successors(cid: CID, network: string): Promise<SizedBlob[]> {
+    const [before] = this.#earlier(cid, network)
+    if (before === undefined) return []
+    const { blobs, ranges } = await this.#comparisonOf({ before, after: blobOf(cid).digest }, network).files()
+    const { has } = this.#cacheOf(network)
+    const found: SizedBlob[] = []
+    await eachInSlices(ranges, ([digest, { from, sizeBytes }]) => {
+      if (!has(digest) && has(blobs[indexAt(blobs, from)]?.digest ?? '')) found.push({ digest, sizeBytes })
+    })
+    return found
+  }
+
+  /** The digests that the CIDs of the latest cached versions name. */
+  #earlier(cid: CID | string, network: string): Digest[] {
+    const records = network === OPEN_NETWORK_ID ? [] : this.#catalogs.byMembers(cid.toString(), network)
+    return records
+      .map((one) => this.#catalogs.open(one)?.body)
+      .flatMap((body) => (body?.type === 'folder' || body?.type === 'file' ? (body.earlier ?? []) : []))
+      .map((one) => blobOf(one.cid).digest)
+      .filter(this.#cacheOf(network).has)
+      .slice(0, VERSIONS_MAX)
+  }
+
+  /** Only what may be served in the network. */
+  #cacheOf(network: string): Holder & { has: (digest: Digest) => boolean } {
+    const { blobs, isFileIn } = this.#content
+    const has = (digest: Digest) => blobs.has(digest) && isFileIn(digest, network)
+    return { has, open: async (digest) => (has(digest) ? await blobs.open(digest, undefined, network) : undefined) }
+  }
+
+  #comparisonOf(versions: Versions, network: string): Comparison {
     const key = `${network} ${versions.before} ${versions.after}`
     const known = this.#comparisons.get(key)
     if (known) return known
-    const comparison = new Comparison(versions, holder)
+    const comparison = new Comparison(versions, this.#cacheOf(network))
     this.#comparisons.set(key, comparison)
     setTimeout(() => this.#comparisons.delete(key), KEPT.ms).unref()
     return comparison
@@ -107,10 +121,15 @@ class Comparison {
     const [before, after] = await this.#lists
     this.#pages ??= likenessOf([asFile(before)], [asFile(after)])
     const isPage = after.some((page) => page.digest === digest)
-    if (!isPage) this.#files ??= this.#compareFiles(before, after)
-    const likeness = await (isPage ? this.#pages : this.#files)
-    const range = likeness?.ranges.get(digest)
-    return range && (await this.#read(likeness?.blobs ?? [], range).catch(() => undefined))
+    const { blobs, ranges } = await (isPage ? this.#pages : this.files())
+    const range = ranges.get(digest)
+    return range && (await this.#read(blobs, range).catch(() => undefined))
+  }
+
+  /** Call it only when the pages of the later version are cached. */
+  files(): Promise<Likeness> {
+    this.#files ??= this.#lists.then(([before, after]) => this.#compareFiles(before, after))
+    return this.#files
   }
 
   /** None for a tree of version 1, whose blobs are cut at other places. */
@@ -156,15 +175,18 @@ class Comparison {
   }
 }
 
-/** A pack resembles the earlier versions of its files. A block resembles what followed the last block that both versions have. */
+/** A pack resembles the earlier versions of its files, also of renamed ones. A block resembles what followed the last block that both versions have. */
 async function likenessOf(before: readonly FileEntry[], after: readonly FileEntry[]): Promise<Likeness> {
   const blobs: Block[] = []
-  const ranges = new Map<Digest, Range>()
+  const ranges: Likeness['ranges'] = new Map()
   const byPath = new Map<string, Range>()
+  const byContent = new Map<string, Range>()
   const byDigest = new Map<Digest, number>()
   let [fileOffset, blobOffset] = [0, 0]
-  await eachInSlices(before, ({ path, sizeBytes }) => {
-    byPath.set(path, { from: fileOffset, to: fileOffset + sizeBytes })
+  await eachInSlices(before, ({ path, sizeBytes, blocks }) => {
+    const range = { from: fileOffset, to: fileOffset + sizeBytes }
+    byPath.set(path, range)
+    byContent.set(blocks, range)
     fileOffset += sizeBytes
   })
   await eachInSlices(blobsOf(before), ({ digest, sizeBytes }) => {
@@ -173,20 +195,33 @@ async function likenessOf(before: readonly FileEntry[], after: readonly FileEntr
     blobOffset += sizeBytes
   })
   await eachInSlices(after, (file) => {
-    const earlier = byPath.get(file.path)
+    const earlier = byPath.get(file.path) ?? byContent.get(file.blocks)
     if (earlier === undefined) return
     if (file.pack) {
-      ranges.set(file.pack.digest, { from: ranges.get(file.pack.digest)?.from ?? earlier.from, to: earlier.to })
+      const { digest, sizeBytes } = file.pack
+      const known = ranges.get(digest) ?? earlier
+      const joined = { from: Math.min(known.from, earlier.from), to: Math.max(known.to, earlier.to), sizeBytes }
+      // A file may have moved here from far away.
+      if (joined.to - joined.from <= BLOCK_BYTES_MAX) ranges.set(digest, joined)
       return
     }
     let from = earlier.from
     for (const { digest, sizeBytes } of blocksOf(file)) {
       from = byDigest.get(digest) ?? from
-      if (from < earlier.to) ranges.set(digest, { from, to: Math.min(earlier.to, from + sizeBytes) })
+      if (from < earlier.to) ranges.set(digest, { from, to: Math.min(earlier.to, from + sizeBytes), sizeBytes })
       from += sizeBytes
     }
   })
   return { blobs, ranges }
+}
+
+function sourceOf(bytes: Uint8Array): BlobSource {
+  return {
+    sizeBytes: bytes.byteLength,
+    async *read(offset, length) {
+      yield bytes.subarray(offset, offset + length)
+    },
+  }
 }
 
 /** Pages are compared like the blocks of one file. */

@@ -5,14 +5,8 @@
  * Known gap: those peers learn what the user looks at.
  */
 import { blobOf, type Digest, MANIFEST_BYTES_MAX } from '../../../protocols/artifact/artifact.ts'
-import {
-  blockAt,
-  blockCountOf,
-  type Entry,
-  type FileEntry,
-  filesOf,
-  type SizedBlob,
-} from '../../../protocols/artifact/tree.ts'
+import type { Entry, FileEntry, SizedBlob } from '../../../protocols/artifact/entry.ts'
+import { blockAt, blockCountOf, filesOf } from '../../../protocols/artifact/tree.ts'
 import { withTimeout } from '../../base/abort.ts'
 import { AgentError } from '../../base/error.ts'
 import { BLOBS_MAX, type Holders } from '../../engine/content/holders.ts'

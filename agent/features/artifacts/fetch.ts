@@ -12,7 +12,8 @@ import {
   MANIFEST_BYTES_MAX,
   type NixArtifactBody,
 } from '../../../protocols/artifact/artifact.ts'
-import { filesOf, type SizedBlob, totalBytesOf } from '../../../protocols/artifact/tree.ts'
+import type { SizedBlob } from '../../../protocols/artifact/entry.ts'
+import { filesOf, totalBytesOf } from '../../../protocols/artifact/tree.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { APP_BYTES_MAX } from '../../../protocols/run/app.ts'
 import { adviceIn } from '../../base/advice.ts'
@@ -392,7 +393,10 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
       if (isManifest && (deps.sizeBytes ?? 0) > APP_BYTES_MAX) throw disguise()
       // Named first, so that an unfinished download is listed by name too.
       note(digest, name)
-      const size = deps.sizeBytes !== undefined && { sizeBytes: deps.sizeBytes }
+      const size = deps.sizeBytes !== undefined && {
+        sizeBytes: deps.sizeBytes,
+        base: deps.bases?.of(cid, deps.network)({ digest, sizeBytes: deps.sizeBytes }),
+      }
       const sizeBytes = await fetch({ digest, ...size, purpose: { ...download, isSingle: true } }, deps.onProgress)
       if (isManifest && sizeBytes > APP_BYTES_MAX) throw disguise()
       // Otherwise any record for a folder's CID could turn it into a file that holds its manifest.

@@ -8,7 +8,8 @@ import {
   type Manifest,
   type TreeManifest,
 } from '../../../protocols/artifact/artifact.ts'
-import { blobsOf, decodeTree, type Entry, pagesOf, type SizedBlob } from '../../../protocols/artifact/tree.ts'
+import type { Entry, SizedBlob } from '../../../protocols/artifact/entry.ts'
+import { blobsOf, decodeTree, pagesOf } from '../../../protocols/artifact/tree.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
 import { eachInSlices } from '../../base/slices.ts'

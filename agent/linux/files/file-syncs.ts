@@ -56,7 +56,7 @@ export class FileSyncs {
     const devices = [...this.#devices.values()]
     // syncfs reports the errors since its descriptor was opened, so it gets the oldest.
     const syncs = devices.flatMap(({ fds, isWhole }) =>
-      isWhole ? fds.slice(0, 1).map((fd) => this.#syncFs?.(fd)) : fds.map((fd) => promisify(fsync)(fd)),
+      isWhole ? fds.slice(0, 1).map(async (fd) => await this.#syncFs?.(fd)) : fds.map((fd) => promisify(fsync)(fd)),
     )
     await Promise.allSettled(syncs)
     for (const fd of devices.flatMap(({ fds }) => fds)) closeSync(fd)

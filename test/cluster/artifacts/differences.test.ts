@@ -1,5 +1,6 @@
-/** Updates of folders between real agents send only what has changed, and leave each receiver with a copy to serve. */
+/** Updates of files and folders between real agents send only what has changed, and leave each receiver with a copy to serve. */
 import { spawn } from 'node:child_process'
+import { randomBytes } from 'node:crypto'
 import * as fs from 'node:fs'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it, vi } from 'vitest'
@@ -72,6 +73,21 @@ it('sends differences from a folder that is served in place, whose old bytes are
   await expectSame('live', lab.path('got'))
 })
 
+it('sends a single file as a difference, and gives that up for a large one that has nothing in common', async () => {
+  const get = ['get', 'disk.img', '--to', lab.path('got'), '--update']
+  const versions = [data, Buffer.concat([Buffer.from('new'), data]), randomBytes(24_000_000)]
+  const costs = []
+  for (const [at, bytes] of versions.entries()) {
+    fs.writeFileSync(lab.path('disk.img'), bytes)
+    await says(nas, 'publish', lab.path('disk.img'))
+    await knows(laptop, 'disk.img', at + 1)
+    costs.push(await cost(laptop, ...get))
+    expect(fs.readFileSync(lab.path('got/disk.img')).equals(bytes)).toBe(true)
+  }
+  expect(costs[1]).toBeLessThan(20_000)
+  expect((await laptop.status()).warnings.map(({ code }) => code)).not.toContain('peer.fault')
+})
+
 it('sends differences to `get` and `pin`, and the result is served on when the publisher is gone', async () => {
   create('docs', 2)
   await says(nas, 'publish', lab.path('docs'))
@@ -86,11 +102,19 @@ it('sends differences to `get` and `pin`, and the result is served on when the p
   expect(await cost(laptop, ...get)).toBeLessThan(200_000)
   await expectSame('docs', lab.path('got'))
 
+  // The mirror needs no content for this, but the packs change.
+  fs.mkdirSync(lab.path('docs/moved'))
+  for (let nth = 100; nth < 400; nth++) fs.renameSync(lab.path(`docs/${nth}`), lab.path(`docs/moved/${nth}`))
+  fs.rmSync(lab.path('docs/777'))
+  await says(nas, 'publish', lab.path('docs'))
+  for (const member of [laptop, pi]) await knows(member, 'docs', 3)
+  expect(await cost(laptop, ...get)).toBeLessThan(600_000)
+
   await nas.end('SIGTERM')
   laptop = await lab.restart(laptop)
   const { peerId } = await laptop.status()
   await expect.poll(async () => (await pi.status()).peers.map((one) => one.peerId)).toEqual([peerId])
-  expect(await cost(pi, 'pin', 'docs')).toBeLessThan(200_000)
+  expect(await cost(pi, 'pin', 'docs')).toBeLessThan(800_000)
   expect(await cost(pi, 'get', 'docs', '--to', lab.path('on-pi'))).toBe(0)
   await expectSame('docs', lab.path('on-pi'))
 })

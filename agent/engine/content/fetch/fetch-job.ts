@@ -504,7 +504,8 @@ export class FetchJob {
     const { sizeBytes = 0 } = this
     const blob = { ...this.#fetching, peerId, sizeBytes, patienceMs, grace: () => this.#grace(run) }
     await this.#init.whole.fetchSmall(blob, this.#stopping.signal)
-    this.#cameWhole(run, sizeBytes, false)
+    this.#came(run, sizeBytes, sizeBytes, false)
+    this.#isWhole = true
   }
 
   /** Tries a difference, and then a bulk connection. @returns false if the blob must be fetched on a stream. */
@@ -515,26 +516,28 @@ export class FetchJob {
     const { whole, deltas, terms } = this.#init
     const { moreBytes = 0, base } = terms
     const blob = { ...this.#fetching, peerId, sizeBytes, moreBytes, patienceMs, grace: () => this.#grace(run) }
-    let isHere = false
+    const onSegment = (receivedBytes: number, doneBytes: number) => this.#came(run, receivedBytes, doneBytes, false)
     this.#askedWhole++
     try {
-      const deltaBytes = base && (await deltas.fetch(blob, base, run.signal))
-      isHere = deltaBytes !== undefined || (await whole.fetchOverBulk(blob, this.#stopping.signal))
-      if (isHere) this.#cameWhole(run, deltaBytes ?? sizeBytes, deltaBytes === undefined)
-      return isHere
+      if (!base || !(await deltas.fetch({ ...blob, onSegment }, base, run.signal))) {
+        if (!(await whole.fetchOverBulk(blob, this.#stopping.signal))) return false
+        this.#came(run, sizeBytes, sizeBytes, true)
+      }
+      this.#isWhole = true
+      return true
     } finally {
-      if (!isHere) this.#askedWhole--
+      if (!this.#isWhole) this.#askedWhole--
     }
   }
 
-  #cameWhole(run: Run, receivedBytes: number, isBulk: boolean): void {
+  /** Bytes of a blob that is not fetched by pieces. */
+  #came(run: Run, receivedBytes: number, doneBytes: number, isBulk: boolean): void {
     const { peerId } = run.source
-    const { sizeBytes = 0 } = this
     run.gaveBytes += receivedBytes
+    this.#gaveMs = performance.now()
     this.#init.laggards.noteAnswer(peerId, this.network)
     this.#received(peerId, receivedBytes, isBulk)
-    this.#waiters.tellProgress(sizeBytes, sizeBytes)
-    this.#isWhole = true
+    this.#waiters.tellProgress(doneBytes, this.sizeBytes ?? 0)
   }
 
   async #fetchFrom(run: Run): Promise<void> {

@@ -8,11 +8,13 @@
  */
 
 import type { Digest } from '../../../../protocols/artifact/artifact.ts'
+import { WireError } from '../../../../protocols/error.ts'
 import { hexOf } from '../../../../protocols/hex.ts'
-import { encodeDelta } from '../../../../protocols/pieces/delta.ts'
+import { segmentsOf } from '../../../../protocols/pieces/delta.ts'
 import {
   type BlobUse,
   type Bytes,
+  type Delta,
   type DeltaRequest,
   getRange,
   type Holding,
@@ -149,8 +151,8 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
   }
 
   /** Only for members, since it costs more CPU time than `get`. The pieces are not verified: on a mismatch, the peer uses `get`. */
-  async delta(request: DeltaRequest, signal: AbortSignal): Promise<Bytes | Refused> {
-    const { digest, from, count, base, network, op: _op, ...use } = request
+  async delta(request: DeltaRequest, signal: AbortSignal): Promise<Delta | Refused> {
+    const { digest, from, count, bits, network, op: _op, ...use } = request
     const id = networkId(network)
     if (id === OPEN_NETWORK_ID || this.#init.isUnchecked) return { error: 'unknown' }
     const found = await this.#take(digest, network, use)
@@ -160,10 +162,17 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     if (this.#init.isBusy()) return { error: 'busy' }
     const source = await this.#sourceOf(found.whole, id)
     if (!source) return { error: 'absent' }
-    const bytes = Buffer.concat(await Array.fromAsync(source.read(range.offset, range.lengthBytes, signal)))
-    const delta = await encodeDelta(bytes, base)
-    const chunks = this.#init.give({ digest: hexOf(digest), network: id, from, pieces: copiedPieces(delta) })
-    return { lengthBytes: delta.byteLength, chunks }
+    const { give, mayGet } = this.#init
+    return async function* (checksums) {
+      let index = from
+      const pieces = source.read(range.offset, range.lengthBytes, signal)
+      for await (const { sizeBytes, encoded } of segmentsOf(pieces, bits, checksums)) {
+        // One request can take minutes.
+        if (mayGet(hexOf(digest), id, use) !== 'whole') throw new WireError('refused', 'the right to fetch has ended')
+        const chunks = give({ digest: hexOf(digest), network: id, from: index++, pieces: copiedPieces(encoded) })
+        yield { sizeBytes, lengthBytes: encoded.byteLength, chunks }
+      }
+    }
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

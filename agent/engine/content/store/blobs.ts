@@ -257,13 +257,9 @@ export class Blobs implements BlobStore, AsyncDisposable {
   }
 
   /** As `takeIn`, for bytes that the caller has verified. */
-  async put(
-    blob: Arrival & { digest: Digest; network?: string },
-    bytes: Uint8Array,
-    signal: AbortSignal,
-  ): Promise<void> {
+  async put(digest: Digest, bytes: Uint8Array, signal: AbortSignal): Promise<void> {
     const write = (path: string) => writeFile(path, bytes, { flag: 'wx', mode: 0o600 })
-    await this.takeIn({ ...blob, sizeBytes: bytes.byteLength }, signal, write)
+    await this.takeIn({ digest, sizeBytes: bytes.byteLength }, signal, write)
   }
 
   pin(digest: Digest, reason: string): void {

@@ -17,8 +17,10 @@ import {
   checkRequest,
   checkResult,
   copyRequest,
+  type FetchedFolder,
   type FolderRequest,
   type FolderResult,
+  fetchedFolder,
   folderEvent,
   folderRequest,
   type SourceLine,
@@ -34,10 +36,12 @@ type FolderApi = {
   publish(request: FolderRequest, onProgress: OnProgress, signal: AbortSignal): Promise<FolderResult>
 }
 
-export function folderRoutes(
-  api: FolderApi,
-  fetchBatch: (request: BatchRequest, signal: AbortSignal) => Promise<Uint8Array[]>,
-): Route[] {
+type FetchingApi = {
+  batch(request: BatchRequest, signal: AbortSignal): Promise<Uint8Array[]>
+  refresh(folder: FetchedFolder, signal: AbortSignal): Promise<void>
+}
+
+export function folderRoutes(api: FolderApi, fetching: FetchingApi): Route[] {
   return [
     route({
       method: 'POST',
@@ -91,7 +95,7 @@ export function folderRoutes(
       input: batchRequest,
       answers: 'bytes',
       handle: async ({ input, signal }) => {
-        const chunks = await fetchBatch(input, signal)
+        const chunks = await fetching.batch(input, signal)
         return {
           sizeBytes: totalBytesOf(input.blobs),
           async *read() {
@@ -99,6 +103,14 @@ export function folderRoutes(
           },
         }
       },
+    }),
+    route({
+      method: 'POST',
+      path: 'folders/refresh',
+      summary: 'Cache the blobs of a folder that replace cached ones, so that this node can serve the new version too',
+      input: fetchedFolder,
+      reply: z.object({}),
+      handle: ({ input, signal }) => fetching.refresh(input, signal).then(() => ({})),
     }),
   ]
 }

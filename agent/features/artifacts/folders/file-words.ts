@@ -1,6 +1,7 @@
 /** The words in a folder's file names. They go into its record, so every node can search them without fetching anything. */
 import { FILE_WORDS_BYTES_MAX } from '../../../../protocols/artifact/artifact.ts'
-import { type Entry, pathText } from '../../../../protocols/artifact/tree.ts'
+import type { Entry } from '../../../../protocols/artifact/entry.ts'
+import { pathText } from '../../../../protocols/artifact/tree.ts'
 
 /** If not all words fit, those without digits are preferred, and then the more frequent ones. */
 export function fileWordsOf(entries: readonly Pick<Entry, 'path'>[]): { fileWords: string; isComplete: boolean } {

@@ -5,14 +5,8 @@
 import { hash, randomUUID } from 'node:crypto'
 import { once } from 'node:events'
 import { blobOf, type Digest, manifestCid } from '../../../../protocols/artifact/artifact.ts'
-import {
-  type Entry,
-  filesOf,
-  pagesOf,
-  pathText,
-  type SizedBlob,
-  totalBytesOf,
-} from '../../../../protocols/artifact/tree.ts'
+import type { Entry, SizedBlob } from '../../../../protocols/artifact/entry.ts'
+import { filesOf, pagesOf, pathText, totalBytesOf } from '../../../../protocols/artifact/tree.ts'
 import { onAbort, untilAborted } from '../../../base/abort.ts'
 import { AgentError } from '../../../base/error.ts'
 import type { Content } from '../../../engine/content/start.ts'
@@ -238,7 +232,7 @@ export class Folders {
   /** The bytes must have been verified. */
   async #store(digest: Digest, bytes: Uint8Array, { name, signal }: Pick<Copying, 'name' | 'signal'>): Promise<void> {
     const { blobs } = this.#deps.content
-    await blobs.put({ digest }, bytes, signal)
+    await blobs.put(digest, bytes, signal)
     blobs.index.notes.name(digest, name + FOLDER_MARK)
   }
 }

@@ -41,13 +41,17 @@ export type FolderResult = z.infer<typeof folderResult>
 export const folderEvent = progressEvents(folderResult)
 export type FolderEvent = z.infer<typeof folderEvent>
 
-export const batchRequest = z.strictObject({
+export const fetchedFolder = z.strictObject({
   cid: ref,
   /** Labels the blobs in `content`. */
   name: naming.name,
   network: networkRef.exactOptional(),
   /** The peer to ask first. */
   publisher: ref.exactOptional(),
+})
+export type FetchedFolder = z.infer<typeof fetchedFolder>
+
+export const batchRequest = fetchedFolder.extend({
   blobs: z
     .array(z.strictObject({ digest, sizeBytes: z.int().min(1).max(BLOCK_BYTES_MAX) }))
     .max(BATCH_BLOBS_MAX)

@@ -1,5 +1,7 @@
 /** Folders: publishing them from a client that reads the files, and fetching their blocks for a client that writes them. */
-import { type SizedBlob, totalBytesOf } from '../../../../protocols/artifact/tree.ts'
+
+import type { SizedBlob } from '../../../../protocols/artifact/entry.ts'
+import { totalBytesOf } from '../../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../../base/error.ts'
 import type { BlobSource, FetchOptions } from '../../../engine/content/content.ts'
 import { OPEN_NETWORK_ID } from '../../../engine/content/publication-key.ts'
@@ -7,16 +9,19 @@ import type { Content } from '../../../engine/content/start.ts'
 import { FOLDER_MARK } from '../../../engine/content/store/blob-notes.ts'
 import type { Context } from '../../../engine/context.ts'
 import type { Part } from '../../../feature.ts'
-import { cidIn } from '../fetch.ts'
+import { cidIn, eachBySize } from '../fetch.ts'
 import { reusableIn } from '../local-copies.ts'
 import { folderRoutes } from './api.ts'
 import { Folders, type FoldersDeps } from './folders.ts'
-import type { BatchRequest } from './schemas.ts'
+import type { BatchRequest, FetchedFolder } from './schemas.ts'
 
 export function startFolders({ db }: Context, deps: FoldersDeps): Part {
   const folders = new Folders(db, deps)
   return {
-    routes: folderRoutes(folders, (request, signal) => fetchBatch(request, deps, signal)),
+    routes: folderRoutes(folders, {
+      batch: (request, signal) => fetchBatch(request, deps, signal),
+      refresh: (folder, signal) => refresh(folder, deps, signal),
+    }),
     warnings: () => folders.warnings(),
     forget: (network) => folders.forget(network),
   }
@@ -48,6 +53,20 @@ async function fetchBatch(request: BatchRequest, deps: FoldersDeps, signal: Abor
     }
   }
   return (await Promise.all(blobs.map(read))).flat()
+}
+
+/** Deleting or renaming a file changes its pack, although a mirror needs none of that. Such a pack comes as a small difference. */
+async function refresh(folder: FetchedFolder, { networks, content, catalog }: FoldersDeps, signal: AbortSignal) {
+  const network = networks.idOf(folder.network) ?? OPEN_NETWORK_ID
+  const cid = cidIn(folder.cid)
+  if (cid === undefined) throw new AgentError('usage', `${folder.cid} is not a CID`)
+  const baseOf = catalog.bases.of(cid, network)
+  await eachBySize(await catalog.bases.successors(cid, network), async (blob) => {
+    const { digest, sizeBytes } = blob
+    const sources = catalog.sources(cid, network, signal, folder.publisher)
+    await content.fetcher.fetch(digest, { network, sizeBytes, sources, signal, evenIfHere: true, base: baseOf(blob) })
+    content.blobs.index.notes.name(digest, folder.name + FOLDER_MARK)
+  })
 }
 
 /** Caches the blob if there is room, which lets this node serve it too. */

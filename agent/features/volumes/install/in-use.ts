@@ -14,7 +14,7 @@ export function processesWithVolumes(top: string): string[] {
   return readdirSync('/proc').filter((pid) => {
     try {
       if (devices.size === 0 || !/^\d+$/.test(pid)) return false
-      const namespace = readlinkSync(`/proc/${pid}/ns/mnt`)
+      const namespace = readlinkSync(`/proc/${pid}/ns/mnt`, 'latin1')
       if (seen.has(namespace)) return false
       seen.add(namespace)
       const mounts = mountLines(`/proc/${pid}/mountinfo`).map(parse)

@@ -1,3 +1,7 @@
+/**
+ * Access to the files below one directory that never follows a symbolic link, even one that another user swaps in meanwhile. Node has no
+ * openat(), so each step goes through /proc/self/fd. Paths are relative, in the form of protocols/artifact/tree.ts.
+ */
 import {
   closeSync,
   constants,

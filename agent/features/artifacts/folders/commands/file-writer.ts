@@ -6,16 +6,8 @@
 import { hash } from 'node:crypto'
 import * as fs from 'node:fs'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import {
-  type Block,
-  blocksOf,
-  type Entry,
-  type FileContent,
-  type FileEntry,
-  parentOf,
-  pathText,
-  type SizedBlob,
-} from '../../../../../protocols/artifact/tree.ts'
+import type { Block, Entry, FileContent, FileEntry, SizedBlob } from '../../../../../protocols/artifact/entry.ts'
+import { blocksOf, parentOf, pathText } from '../../../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../../../base/error.ts'
 import { FileSyncs, type SyncFs, syncFsFor } from '../../../../linux/files/file-syncs.ts'
 import { ifSupported, setPermissions } from '../../commands/place.ts'
@@ -238,7 +230,7 @@ function unitsOf(files: readonly FileToWrite[]): Unit[] {
 }
 
 function missingBlobsOf({ files, pack, local }: Unit): SizedBlob[] {
-  return pack ? [pack] : files.flatMap(({ entry }) => [...blocksOf(entry).filter((block) => !local.has(keyOf(block)))])
+  return pack ? [pack] : files.flatMap(({ entry }) => [...blocksOf(entry)].filter((block) => !local.has(keyOf(block))))
 }
 
 /** With the size, or each block of one large entry could be a guess at a small file of the user's. */

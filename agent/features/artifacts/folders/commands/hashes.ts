@@ -3,14 +3,8 @@ import { hash } from 'node:crypto'
 import type { Stats } from 'node:fs'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { BLOCK_BYTES_MAX, groupsOf, SMALL_FILE_BYTES_MAX } from '../../../../../protocols/artifact/blocks.ts'
-import {
-  blocksOf,
-  type Entry,
-  type FileEntry,
-  parentOf,
-  type SizedBlob,
-  totalBytesOf,
-} from '../../../../../protocols/artifact/tree.ts'
+import type { Entry, FileEntry, SizedBlob } from '../../../../../protocols/artifact/entry.ts'
+import { blocksOf, parentOf, totalBytesOf } from '../../../../../protocols/artifact/tree.ts'
 import { type Directory, stampOf, unlessGone } from './directory.ts'
 import { Notes } from './notes.ts'
 import { type Blob, OpenFile, readBlob } from './open-file.ts'

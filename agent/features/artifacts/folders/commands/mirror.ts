@@ -11,13 +11,8 @@
 import * as fs from 'node:fs'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { SMALL_FILE_BYTES_MAX, type TreeVersion } from '../../../../../protocols/artifact/blocks.ts'
-import {
-  type Entry,
-  type FileEntry,
-  parentOf,
-  pathText,
-  type SizedBlob,
-} from '../../../../../protocols/artifact/tree.ts'
+import type { Entry, FileEntry, SizedBlob } from '../../../../../protocols/artifact/entry.ts'
+import { parentOf, pathText } from '../../../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../../../base/error.ts'
 import { createReceivedLink } from '../../../../linux/files/held-path.ts'
 import { showSize } from '../../../../tools/cli/measures.ts'

@@ -2,7 +2,7 @@
 import { hash } from 'node:crypto'
 import { closeSync, fstatSync, readSync, type Stats } from 'node:fs'
 import { BLOCK_BYTES_MAX, chunkingOf, type TreeVersion } from '../../../../../protocols/artifact/blocks.ts'
-import type { Block, FileContent, SizedBlob } from '../../../../../protocols/artifact/tree.ts'
+import type { Block, FileContent, SizedBlob } from '../../../../../protocols/artifact/entry.ts'
 import { chunkLength } from '../../../../../protocols/chunking.ts'
 import { type Directory, isSameFile, unlessGone } from './directory.ts'
 

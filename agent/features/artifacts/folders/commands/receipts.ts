@@ -7,7 +7,7 @@
 import { hash } from 'node:crypto'
 import { lstatSync } from 'node:fs'
 import type { TreeVersion } from '../../../../../protocols/artifact/blocks.ts'
-import type { Entry, FileContent } from '../../../../../protocols/artifact/tree.ts'
+import type { Entry, FileContent } from '../../../../../protocols/artifact/entry.ts'
 import { type Saved, UNDECIDED } from '../../commands/origin.ts'
 import { Notes } from './notes.ts'
 

@@ -6,13 +6,8 @@ import { join } from 'node:path'
 import { CID } from 'multiformats/cid'
 import { blobOf, decodeManifest } from '../../../../../protocols/artifact/artifact.ts'
 import { BLOCK_BYTES_MAX, type TreeVersion } from '../../../../../protocols/artifact/blocks.ts'
-import {
-  decodeTree,
-  type Entry,
-  filesOf,
-  type SizedBlob,
-  totalBytesOf,
-} from '../../../../../protocols/artifact/tree.ts'
+import type { Entry, SizedBlob } from '../../../../../protocols/artifact/entry.ts'
+import { decodeTree, filesOf, totalBytesOf } from '../../../../../protocols/artifact/tree.ts'
 import { WireError } from '../../../../../protocols/error.ts'
 import { AgentError } from '../../../../base/error.ts'
 import { printable } from '../../../../base/printable.ts'
@@ -26,7 +21,7 @@ import { type Kept, type Placed, pathOf, taken } from '../../commands/place.ts'
 import type { ArtifactPart, FetchedArtifact } from '../../schemas.ts'
 import { checkSize } from '../../stated-size.ts'
 import { ByteReader } from '../byte-reader.ts'
-import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest } from '../schemas.ts'
+import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest, type FetchedFolder } from '../schemas.ts'
 import { Directory } from './directory.ts'
 import { PARTIAL_PATTERN, type ReadBlobs, verified } from './file-writer.ts'
 import { type Changes, Mirror } from './mirror.ts'
@@ -105,6 +100,8 @@ export async function receiveFolder(
       session.terminal.note(
         'Cannot write to ~/.cache, so the next update will keep old files as if they were yours. Set XDG_CACHE_HOME to a directory that you own.',
       )
+    // The copy is complete, whether or not the agent can serve it to others.
+    if (existing) await session.client.post('folders/refresh', folderOf(artifact), signal).catch(() => undefined)
     return { path, sizeBytes, isNew: !existing || changes.written + changes.removed > 0, ...(existing && { changes }) }
   } finally {
     if (isStaging) parent.remove(target)
@@ -146,15 +143,15 @@ async function readTree(
 /** With an `id`, the agent lists the blobs as a download. */
 async function* readBlobs(
   { client, terminal }: Session,
-  { cid, name, network, publisher }: FetchedArtifact,
+  artifact: FetchedArtifact,
   blobs: readonly SizedBlob[],
   signal: AbortSignal,
   id?: string,
 ): AsyncGenerator<Uint8Array, void> {
+  const { name, publisher } = artifact
   using progress = new Progress(terminal.progressOutput, `Fetching ${name}`)
   const ended = new AbortController()
   const both = AbortSignal.any([signal, ended.signal])
-  const origin = { cid, name, ...(network && { network }), ...(publisher && { publisher: publisher.peerId }) }
   const totalBytes = totalBytesOf(blobs)
   const listed = id === undefined ? {} : { download: { id, totalBytes } }
   const waiting = batchesOf(blobs)
@@ -164,7 +161,7 @@ async function* readBlobs(
     while (waiting.length + running.length > 0) {
       for (const batch of waiting.splice(0, BATCHES_AT_ONCE - running.length)) {
         moreBytes -= totalBytesOf(batch)
-        const reading = readBatch(client, { ...origin, ...listed, blobs: batch, moreBytes }, both)
+        const reading = readBatch(client, { ...folderOf(artifact), ...listed, blobs: batch, moreBytes }, both)
         // A failure is thrown when the batch's turn comes.
         reading.catch(() => undefined)
         running.push(reading)
@@ -184,6 +181,10 @@ async function* readBlobs(
   } finally {
     ended.abort()
   }
+}
+
+function folderOf({ cid, name, network, publisher }: FetchedArtifact): FetchedFolder {
+  return { cid, name, ...(network && { network }), ...(publisher && { publisher: publisher.peerId }) }
 }
 
 async function readBatch(client: Client, request: BatchRequest, signal: AbortSignal): Promise<Uint8Array[]> {

@@ -3,7 +3,8 @@
  * digest in a published list, whatever it requests and whatever has happened to the files since.
  */
 import { hash } from 'node:crypto'
-import { blocksOf, type Entry, encodeTree, filesOf } from '../../../../../protocols/artifact/tree.ts'
+import type { Entry } from '../../../../../protocols/artifact/entry.ts'
+import { blocksOf, encodeTree, filesOf } from '../../../../../protocols/artifact/tree.ts'
 import { AgentError, reasonOf } from '../../../../base/error.ts'
 import type { Client } from '../../../../tools/api/client.ts'
 import type { SourceLine } from '../schemas.ts'

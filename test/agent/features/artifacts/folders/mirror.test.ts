@@ -14,7 +14,8 @@ import { Notes } from '../../../../../agent/features/artifacts/folders/commands/
 import { readBlob } from '../../../../../agent/features/artifacts/folders/commands/open-file.ts'
 import { Receipts } from '../../../../../agent/features/artifacts/folders/commands/receipts.ts'
 import { listFolder } from '../../../../../agent/features/artifacts/folders/commands/scan.ts'
-import { type Entry, parentOf } from '../../../../../protocols/artifact/tree.ts'
+import type { Entry } from '../../../../../protocols/artifact/entry.ts'
+import { parentOf } from '../../../../../protocols/artifact/tree.ts'
 import { needs } from '../../../../support/needs.ts'
 
 vi.mock('node:fs', async (original) => {
