@@ -8,11 +8,12 @@ import { decodeManifest, type TreeManifest } from '../../protocols/artifact/arti
 import { groupsOf } from '../../protocols/artifact/blocks.ts'
 import type { Entry } from '../../protocols/artifact/entry.ts'
 import { encodePage } from '../../protocols/artifact/page.ts'
-import { blocksOf, decodeTree, encodeTree, totalBytesOf } from '../../protocols/artifact/tree.ts'
+import { blocksOf, decodeTree, totalBytesOf } from '../../protocols/artifact/tree.ts'
 import vectors from '../../protocols/artifact/vectors.json' with { type: 'json' }
 import { encodeCbor } from '../../protocols/cbor.ts'
 import { WireError } from '../../protocols/error.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
+import { encodeTree } from '../support/trees.ts'
 
 const directory = (path: string): Entry => ({ type: 'directory', path, mode: 0o755, mtimeMs: 0 })
 const manifestOf = (pages: Uint8Array[], v: 1 | 2 = 2): TreeManifest => ({

@@ -5,10 +5,10 @@
  * Only the pages in which two versions differ are read, so the cost follows the changes and not the folder's size.
  */
 import { CID } from 'multiformats/cid'
-import { blobOf, type Digest } from '../../../protocols/artifact/artifact.ts'
+import { blobOf, type Digest, type TreeManifest } from '../../../protocols/artifact/artifact.ts'
 import { BLOCK_BYTES_MAX } from '../../../protocols/artifact/blocks.ts'
 import type { Block, FileEntry, SizedBlob } from '../../../protocols/artifact/entry.ts'
-import { blobsOf, blocksOf, entriesIn, filesOf, pagesOf, totalBytesOf } from '../../../protocols/artifact/tree.ts'
+import { blobsOf, blocksOf, filesOf, pagesOf, totalBytesOf } from '../../../protocols/artifact/tree.ts'
 import { BoundedMap } from '../../../protocols/bounded-map.ts'
 import { firstIndex } from '../../../protocols/first-index.ts'
 import { withTimeout } from '../../base/abort.ts'
@@ -17,7 +17,7 @@ import type { BlobHolder, BlobSource, FetchOptions } from '../../engine/content/
 import { OPEN_NETWORK_ID } from '../../engine/content/publication-key.ts'
 import type { Content } from '../../engine/content/start.ts'
 import type { Catalogs } from './catalogs.ts'
-import { readManifest, readWhole } from './stored-manifests.ts'
+import { entriesOnlyIn, readManifest } from './stored-manifests.ts'
 
 /** A smaller blob is fetched sooner than its base is found. */
 const BLOB_BYTES_MIN = 16 * 1024
@@ -107,18 +107,18 @@ export class Bases {
 class Comparison {
   readonly #holder: Holder
   readonly #signal = withTimeout(2 * KEPT.ms)
-  readonly #lists: Promise<[SizedBlob[], SizedBlob[]]>
+  readonly #manifests: Promise<[before: TreeManifest, after: TreeManifest] | undefined>
   #pages: Promise<Likeness> | undefined
   #files: Promise<Likeness> | undefined
 
   constructor({ before, after }: Versions, holder: Holder) {
     this.#holder = holder
-    this.#lists = Promise.all([this.#pagesOf(before), this.#pagesOf(after)])
+    this.#manifests = Promise.all([this.#manifestOf(before), this.#manifestOf(after)]).catch(() => undefined)
   }
 
   /** Undefined unless most of the base is cached. Whatever cannot be read only costs a larger transfer. */
   async baseOf(digest: Digest): Promise<Uint8Array | undefined> {
-    const [before, after] = await this.#lists
+    const [before = [], after = []] = (await this.#manifests)?.map(pagesOf) ?? []
     this.#pages ??= likenessOf([asFile(before)], [asFile(after)])
     const isPage = after.some((page) => page.digest === digest)
     const { blobs, ranges } = await (isPage ? this.#pages : this.files())
@@ -128,29 +128,22 @@ class Comparison {
 
   /** Call it only when the pages of the later version are cached. */
   files(): Promise<Likeness> {
-    this.#files ??= this.#lists.then(([before, after]) => this.#compareFiles(before, after))
+    this.#files ??= this.#compareFiles()
     return this.#files
   }
 
-  /** None for a tree of version 1, whose blobs are cut at other places. */
-  async #pagesOf(digest: Digest): Promise<SizedBlob[]> {
-    const listing = readManifest(this.#holder, digest, this.#signal)
-    return await listing.then((one) => (one.type === 'tree' && one.v === 2 ? pagesOf(one) : [])).catch(() => [])
+  /** Rejects a tree of version 1, whose blobs are cut at other places. */
+  async #manifestOf(digest: Digest): Promise<TreeManifest> {
+    const manifest = await readManifest(this.#holder, digest, this.#signal)
+    if (manifest.type === 'tree' && manifest.v === 2 && pagesOf(manifest).length > 0) return manifest
+    throw new Error('no tree of version 2')
   }
 
-  async #compareFiles(before: SizedBlob[], after: SizedBlob[]): Promise<Likeness> {
-    const filesOnlyIn = async (pages: SizedBlob[], others: SizedBlob[]) => {
-      const shared = new Set(others.map(({ digest }) => digest))
-      const files: FileEntry[][] = []
-      let leftBytes = COMPARED_BYTES_MAX
-      for (const { digest, sizeBytes } of pages.filter((page) => !shared.has(page.digest))) {
-        leftBytes -= sizeBytes
-        if (leftBytes < 0) break
-        const reading = readWhole(this.#holder, digest, this.#signal)
-        files.push(await reading.then((page) => filesOf(entriesIn(page, 2))).catch(() => []))
-      }
-      return files.flat()
-    }
+  async #compareFiles(): Promise<Likeness> {
+    const [before, after] = (await this.#manifests) ?? []
+    if (!before || !after) return await likenessOf([], [])
+    const filesOnlyIn = async (...manifests: [TreeManifest, TreeManifest]) =>
+      filesOf(await entriesOnlyIn(this.#holder, manifests, this.#signal, COMPARED_BYTES_MAX))
     const earlier = await filesOnlyIn(before, after)
     return await likenessOf(earlier, earlier.length > 0 ? await filesOnlyIn(after, before) : [])
   }

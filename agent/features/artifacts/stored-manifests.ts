@@ -9,7 +9,7 @@ import {
   type TreeManifest,
 } from '../../../protocols/artifact/artifact.ts'
 import type { Entry, SizedBlob } from '../../../protocols/artifact/entry.ts'
-import { blobsOf, decodeTree, pagesOf } from '../../../protocols/artifact/tree.ts'
+import { blobsOf, decodeTree, entriesIn, pagesOf } from '../../../protocols/artifact/tree.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { AgentError, reasonOf } from '../../base/error.ts'
 import { eachInSlices } from '../../base/slices.ts'
@@ -37,15 +37,45 @@ export async function readEntries(
   signal: AbortSignal,
   obtain?: (pages: SizedBlob[]) => Promise<void>,
 ): Promise<Entry[]> {
-  try {
-    return await decodeTree(manifest, async function* (pages) {
+  return await validFolder(
+    decodeTree(manifest, async function* (pages) {
       await obtain?.(pages)
-      for (const { digest } of pages) yield await readWhole(holder, digest, signal)
-    })
+      yield* readEach(holder, pages, signal)
+    }),
+  )
+}
+
+export async function* readEach(holder: Pick<BlobHolder, 'open'>, blobs: readonly SizedBlob[], signal: AbortSignal) {
+  for (const { digest } of blobs) yield await readWhole(holder, digest, signal)
+}
+
+/** Turns a fault in a tree into an error for the user. */
+export async function validFolder<Result>(decoding: Promise<Result>): Promise<Result> {
+  try {
+    return await decoding
   } catch (cause) {
     if (!(cause instanceof WireError)) throw cause
     throw new AgentError('corrupt', `not a valid folder: ${cause.message}`, { cause })
   }
+}
+
+/** The entries of the pages that `other` lacks, unchecked. Stops after `bytesMax`, and passes over pages that cannot be read. */
+export async function entriesOnlyIn(
+  holder: Pick<BlobHolder, 'open'>,
+  [manifest, other]: [TreeManifest, TreeManifest],
+  signal: AbortSignal,
+  bytesMax = Number.POSITIVE_INFINITY,
+): Promise<Entry[]> {
+  const shared = new Set(pagesOf(other).map(({ digest }) => digest))
+  const entries: Entry[][] = []
+  let readBytes = 0
+  for (const { digest, sizeBytes } of pagesOf(manifest).filter((page) => !shared.has(page.digest))) {
+    readBytes += sizeBytes
+    if (readBytes > bytesMax) break
+    const reading = readWhole(holder, digest, signal)
+    entries.push(await reading.then((page) => entriesIn(page, manifest.v)).catch(() => []))
+  }
+  return entries.flat()
 }
 
 /** The packs and blocks of all files, each once. */

@@ -29,10 +29,10 @@ import type {
   SearchResult,
 } from '../../../agent/features/artifacts/schemas.ts'
 import { fileCid, manifestCid } from '../../../protocols/artifact/artifact.ts'
-import { encodeTree } from '../../../protocols/artifact/tree.ts'
 import { Bundle, RealAgent, run, until } from '../../support/agents.ts'
 import { EvilPeer } from '../../support/evil-peer.ts'
 import { Network } from '../../support/network.ts'
+import { encodeTree } from '../../support/trees.ts'
 
 const MIB = 2 ** 20
 /** Takes a second or so on loopback: long enough to be interrupted. */

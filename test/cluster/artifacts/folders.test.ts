@@ -186,6 +186,10 @@ describe('a folder', () => {
     write(folder, { 'new/deep/file': 'three' })
     fs.rmSync(join(folder, 'note'))
     await until(() => isMirrored('media'), { what: 'the change arrives' })
+    fs.renameSync(join(folder, 'new'), join(folder, 'moved'))
+    await until(() => isMirrored('media'), { what: 'the rename arrives' })
+    write(folder, { 'moved/deep/file': 'four' })
+    await until(() => isMirrored('media'), { what: 'a change in the renamed folder arrives' })
     await nas.client.post('unpublish', { ref: 'media' })
     await publisher.prints('stopped serving media: it was unpublished')
     await publisher.ended

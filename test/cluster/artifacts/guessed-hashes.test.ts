@@ -17,9 +17,9 @@ import {
   manifestCid,
   pathPrefix,
 } from '../../../protocols/artifact/artifact.ts'
-import { encodeTree } from '../../../protocols/artifact/tree.ts'
 import { Bundle, RealAgent, until } from '../../support/agents.ts'
 import { EvilPeer } from '../../support/evil-peer.ts'
+import { encodeTree } from '../../support/trees.ts'
 
 const stack = new AsyncDisposableStack()
 let bundle: Bundle

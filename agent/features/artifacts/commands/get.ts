@@ -16,6 +16,7 @@ import { count, showMs, showSize } from '../../../tools/cli/measures.ts'
 import { Progress } from '../../../tools/cli/progress.ts'
 import { matching, validated } from '../../../tools/cli/reply-form.ts'
 import type { Changes } from '../folders/commands/mirror.ts'
+import type { Following } from '../folders/commands/receiver.ts'
 import { Retries, waitForAgent } from '../folders/commands/retries.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History, Resolved } from '../schemas.ts'
 import { awaitFetch, namingStranger } from './fetching.ts'
@@ -41,6 +42,7 @@ type Wanted = Named & {
   to: string
   update: boolean
   follow: boolean
+  following?: Following
 }
 /** `changes` is set if an existing folder was updated. */
 type Got = { artifact: FetchedArtifact; files: Placed[]; changes?: Changes | undefined }
@@ -101,7 +103,12 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   })
   if (first === undefined || first.type === 'nix') throw cannotUpdate(asked)
   const { publisher, network } = first
-  const wanted = { ...asked, network, ref: asked.names === 'key' ? asked.ref : publishedBy(publisher, asked.ref) }
+  const wanted = {
+    ...asked,
+    following: {},
+    network,
+    ref: asked.names === 'key' ? asked.ref : publishedBy(publisher, asked.ref),
+  }
   terminal.note(
     printable(
       `Following ${(network !== 'open' && publisher.name) || publisher.peerId}/${first.name}. Keep this running; Ctrl-C stops it.`,

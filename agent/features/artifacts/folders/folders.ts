@@ -2,13 +2,24 @@
  * Publishes folders from their sources. The list of files is always stored. The files' blocks and packs are either copied, unless they are stored
  * already, or served in place for as long as the source stays open.
  */
+
 import { hash, randomUUID } from 'node:crypto'
 import { once } from 'node:events'
-import { blobOf, type Digest, manifestCid } from '../../../../protocols/artifact/artifact.ts'
+import { blobOf, type Digest, manifestCid, type TreeManifest } from '../../../../protocols/artifact/artifact.ts'
+import type { TreeVersion } from '../../../../protocols/artifact/blocks.ts'
 import type { Entry, SizedBlob } from '../../../../protocols/artifact/entry.ts'
-import { filesOf, pagesOf, pathText, totalBytesOf } from '../../../../protocols/artifact/tree.ts'
+import {
+  blobsOf,
+  decodePages,
+  filesOf,
+  type Pages,
+  pagesOf,
+  pathText,
+  totalBytesOf,
+} from '../../../../protocols/artifact/tree.ts'
 import { onAbort, untilAborted } from '../../../base/abort.ts'
 import { AgentError } from '../../../base/error.ts'
+import { eachInSlices } from '../../../base/slices.ts'
 import type { Content } from '../../../engine/content/start.ts'
 import { FOLDER_MARK } from '../../../engine/content/store/blob-notes.ts'
 import { ClosedNetwork } from '../../../engine/networks/closed-network.ts'
@@ -21,9 +32,9 @@ import type { Catalog } from '../catalog.ts'
 import { networkToPublish } from '../destination.ts'
 import { viewOf } from '../feature.ts'
 import { eachAtOnce } from '../fetch.ts'
-import { distinctBlobsOf, readEntries, readManifest } from '../stored-manifests.ts'
+import { entriesOnlyIn, readEach, readManifest, validFolder } from '../stored-manifests.ts'
 import { checkName, checkRoom } from '../upload.ts'
-import { fileWordsOf } from './file-words.ts'
+import { FileWords } from './file-words.ts'
 import type { InPlace } from './in-place.ts'
 import type { CheckRequest, CheckResult, CopyRequest, FolderRequest, FolderResult, SourceLine } from './schemas.ts'
 import { blobsIn, Source } from './source.ts'
@@ -45,12 +56,16 @@ const SCHEMA = [
 
 export type FoldersDeps = { networks: RunningNetworks; content: Content; catalog: Catalog; inPlace: InPlace }
 
+/** What is kept of a source's latest tree, so that its next version costs only as much as has changed. */
+type Listed = { version: TreeVersion; pages: Pages<{ blobs: SizedBlob[]; paths: string }>; words: FileWords }
+
 /** One publication in progress. `held` protects its blobs from eviction until they are pinned. */
 type Copying = { name: string; source: Source; held: DisposableStack; signal: AbortSignal }
 
 export class Folders {
   readonly #deps: FoldersDeps
   readonly #sources = new Map<string, Source>()
+  readonly #listed = new WeakMap<Source, Listed>()
   readonly #sql
 
   constructor(db: Database, deps: FoldersDeps) {
@@ -125,54 +140,59 @@ export class Folders {
     const source = this.#source(request.source)
     using held = new DisposableStack()
     const copying = { name, source, held, signal }
-    const { cid, entries, list } = await this.#copyList(request.manifest, copying)
+    const { cid, manifest, pages, words } = await this.#copyList(request.manifest, copying)
+    const total = (count: 'entries' | 'files' | 'sizeBytes') => pages.reduce((sum, one) => sum + one.outline[count], 0)
     const isResumed = request.inPlace && !inPlace.served.has(source)
-    if (isResumed && entries.length === 1 && catalog.artifacts.of(network).ownNamed(name)?.body.sizeBytes) {
+    if (isResumed && total('entries') === 1 && catalog.artifacts.of(network).ownNamed(name)?.body.sizeBytes) {
       throw new AgentError('usage', `the folder is empty, so publishing it would empty every mirror of ${name}`, {
         next: 'Check that its disk is mounted. If it is meant to be empty, publish it once without --follow.',
       })
     }
-    const blocks = await distinctBlobsOf(entries, signal)
-    const copied = request.inPlace ? [] : blocks
+    const sizes = new Map<Digest, number>()
+    await eachInSlices(
+      pages.values().flatMap(({ kept }) => kept.blobs),
+      (one) => sizes.set(one.digest, one.sizeBytes),
+      signal,
+    )
+    const copied = request.inPlace ? [] : Array.from(sizes, ([digest, sizeBytes]) => ({ digest, sizeBytes }))
     const missingBytes = totalBytesOf(copied.filter(({ digest }) => !blobs.has(digest)))
     const copiedBytes = source.copiedBytes + missingBytes
     checkRoom(name, copiedBytes, { ...blobs.stats, keptBytes: blobs.index.pinnedBytes() }, NO_ROOM)
     await this.#copy(copied, copying, onProgress)
-    const removed = await this.#removedSince(catalog.artifacts.of(network).ownNamed(name), entries, signal)
+    const removed = await this.#removedSince(catalog.artifacts.of(network).ownNamed(name), manifest, signal)
+    const { fileWords, isComplete } = await words.of(pages.map(({ kept }) => kept.paths))
     source.closed.throwIfAborted()
 
-    const files = filesOf(entries)
-    const { fileWords, isComplete } = fileWordsOf(entries)
     const isHidden = network instanceof ClosedNetwork && !mayAllFetch(network)
     const artifact = catalog.publications.of(network).publish({
       name,
-      body: { type: 'folder', cid, sizeBytes: totalBytesOf(files), description, ...(!isHidden && { fileWords }) },
-      blobs: [...list, ...copied.map(({ digest }) => digest)],
+      body: { type: 'folder', cid, sizeBytes: total('sizeBytes'), description, ...(!isHidden && { fileWords }) },
+      blobs: [request.manifest, ...[...pagesOf(manifest), ...copied].map(({ digest }) => digest)],
       ...(request.inPlace && { source }),
     })
     if (request.inPlace) {
-      const sizes = new Map(blocks.map(({ digest, sizeBytes }) => [digest, sizeBytes]))
       const before = inPlace.served.get(source)
-      const earlier = before?.network === network.id ? [...before.sizes].filter(([digest]) => !sizes.has(digest)) : []
-      for (const [digest, sizeBytes] of earlier.slice(0, EARLIER_BLOCKS_MAX)) sizes.set(digest, sizeBytes)
+      const earlier =
+        before?.network === network.id ? before.sizes.entries().filter(([digest]) => !sizes.has(digest)) : []
+      for (const [digest, sizeBytes] of [...earlier].slice(0, EARLIER_BLOCKS_MAX)) sizes.set(digest, sizeBytes)
       inPlace.served.set(source, { network: network.id, name, sizes })
       this.#sql.put.run(network.id, name, artifact.cid)
     } else this.#sql.drop.run(network.id, name)
     const published = { artifact: viewOf(artifact, networks), announcedTo: network.connected().length }
     const notes = { ...(isHidden && { namesHidden: true as const }), ...(removed && { removed }) }
-    return { ...published, files: files.length, copiedBytes, allSearchable: isComplete && !isHidden, ...notes }
+    return { ...published, files: total('files'), copiedBytes, allSearchable: isComplete && !isHidden, ...notes }
   }
 
-  async #removedSince(before: Artifact | undefined, entries: readonly Entry[], signal: AbortSignal) {
+  async #removedSince(before: Artifact | undefined, manifest: TreeManifest, signal: AbortSignal) {
     if (before?.body.type !== 'folder') return undefined
     const { blobs } = this.#deps.content
-    const listing = readManifest(blobs, blobOf(before.body.cid).digest, signal).then((manifest) =>
-      manifest.type === 'tree' ? readEntries(blobs, manifest, signal) : [],
-    )
     // Publishing again is how a lost list is mended.
-    const earlier = await listing.catch(() => [])
+    const previous = await readManifest(blobs, blobOf(before.body.cid).digest, signal).catch(() => undefined)
+    if (previous?.type !== 'tree') return undefined
+    const earlier = await entriesOnlyIn(blobs, [previous, manifest], signal)
+    const later = earlier.length > 0 ? await entriesOnlyIn(blobs, [manifest, previous], signal) : []
     signal.throwIfAborted()
-    const staying = new Set(entries.map(({ path }) => path))
+    const staying = new Set(later.map(({ path }) => path))
     const gone = filesOf(earlier).filter(({ path }) => !staying.has(path))
     const paths = gone.slice(0, REMOVED_NAMED_MAX).map(({ path }) => pathText(path))
     return gone.length === 0 ? undefined : { count: gone.length, paths }
@@ -206,14 +226,23 @@ export class Folders {
   /** Stores and validates the manifest and its pages. */
   async #copyList(digest: Digest, copying: Copying) {
     const { blobs } = this.#deps.content
-    const { held, signal } = copying
+    const { source, held, signal } = copying
     held.defer(blobs.hold(digest))
     const encoded = await readFrom(copying, digest)
     await this.#store(digest, encoded, copying)
     const manifest = await readManifest(blobs, digest, signal)
     if (manifest.type !== 'tree') throw new AgentError('usage', 'the manifest is not a tree')
-    const entries = await readEntries(blobs, manifest, signal, (pages) => this.#copy(pages, copying))
-    return { cid: manifestCid(encoded), entries, list: [digest, ...pagesOf(manifest).map((page) => page.digest)] }
+    await this.#copy(await validFolder(Promise.try(pagesOf, manifest)), copying)
+    const before = this.#listed.get(source)
+    const keep = (entries: Entry[]) => ({
+      blobs: [...blobsOf(entries)],
+      paths: entries.map(({ path }) => path).join('/'),
+    })
+    const known = before?.version === manifest.v ? before.pages : undefined
+    const pages = await validFolder(decodePages(manifest, (some) => readEach(blobs, some, signal), keep, known))
+    const words = before?.words ?? new FileWords()
+    this.#listed.set(source, { version: manifest.v, pages, words })
+    return { cid: manifestCid(encoded), manifest, pages: [...pages.values()], words }
   }
 
   async #copy(wanted: readonly SizedBlob[], copying: Copying, onProgress?: OnProgress): Promise<void> {

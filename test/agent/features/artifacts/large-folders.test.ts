@@ -6,7 +6,7 @@ import { distinctBlobsOf } from '../../../../agent/features/artifacts/stored-man
 import { Storage, type StorageDeps } from '../../../../agent/features/storage/storage.ts'
 import { manifestCid } from '../../../../protocols/artifact/artifact.ts'
 import type { FileEntry } from '../../../../protocols/artifact/entry.ts'
-import { encodeTree } from '../../../../protocols/artifact/tree.ts'
+import { encodeTree } from '../../../support/trees.ts'
 import { bulkNode } from '../../engine/content/bulk-peer.ts'
 import { never } from '../../engine/content/peers.ts'
 

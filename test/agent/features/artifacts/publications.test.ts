@@ -22,9 +22,9 @@ import { fetchArtifact } from '../../../../agent/features/artifacts/fetch.ts'
 import { Publications, type PublicationsDeps } from '../../../../agent/features/artifacts/publications.ts'
 import { storeUpload } from '../../../../agent/features/artifacts/upload.ts'
 import { encodeManifest, fileCid, manifestCid } from '../../../../protocols/artifact/artifact.ts'
-import { encodeTree } from '../../../../protocols/artifact/tree.ts'
 import { layoutNar } from '../../../../protocols/nar/write.ts'
 import { OPEN_NETWORK } from '../../../../protocols/records/record.ts'
+import { encodeTree } from '../../../support/trees.ts'
 
 const log = pino({ level: 'silent' })
 const signal = new AbortController().signal

@@ -1,14 +1,24 @@
-/** Reads a listed folder into the entries of a tree. Only the files and packs that changed since the previous scan are read. */
+/**
+ * Reads a listed folder into the pages of a tree. It goes by sections, which no page or pack crosses. A section whose
+ * entries were not listed anew is kept as it is, and in any other only the files and packs that changed are read.
+ */
+
 import { hash } from 'node:crypto'
 import type { Stats } from 'node:fs'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { BLOCK_BYTES_MAX, groupsOf, SMALL_FILE_BYTES_MAX } from '../../../../../protocols/artifact/blocks.ts'
 import type { Entry, FileEntry, SizedBlob } from '../../../../../protocols/artifact/entry.ts'
-import { blocksOf, parentOf, totalBytesOf } from '../../../../../protocols/artifact/tree.ts'
+import {
+  blocksOf,
+  type EncodedPage,
+  encodePages,
+  filesOf,
+  totalBytesOf,
+} from '../../../../../protocols/artifact/tree.ts'
 import { type Directory, stampOf, unlessGone } from './directory.ts'
 import { Notes } from './notes.ts'
 import { type Blob, OpenFile, readBlob } from './open-file.ts'
-import type { Listing } from './scan.ts'
+import { type Found, type Listing, newSince } from './scan.ts'
 
 /** The coarsest timestamps (FAT). A file that is younger than this can change again without getting a new time. */
 const TIMESTAMP_MS_MAX = 2_000
@@ -24,44 +34,81 @@ type Member = { entry: FileEntry; bytes?: Buffer | undefined }
 /** A block or pack that the previous scan did not have, and the time of its newest file. */
 export type NewBlob = Blob & { mtimeMs: number }
 
+/** The parts of files that make up a block or pack. */
+export type Parts = Parameters<typeof readBlob>[2][number][]
+/** `changing` are files that were being written. Each keeps its previous entry, so that mirrors do not delete it. */
+export type Section = {
+  found: Found[]
+  known: Known
+  changing: string[]
+  pages: EncodedPage[]
+  blobs: Map<string, Parts>
+}
+
 export class Hashes {
   readonly #notes: Notes<Saved>
-  #known: Known
+  #sections: Section[]
+  #isSaved = true
 
   constructor(folder: string) {
     this.#notes = new Notes('published', folder)
     const { files = [], packs = [] } = this.#notes.read() ?? {}
-    this.#known = { files: new Map(files.map((one) => [one.entry.path, one])), packs: new Map(packs) }
+    const known = { files: new Map(files.map((one) => [one.entry.path, one])), packs: new Map(packs) }
+    this.#sections = [{ found: [], known, changing: [], pages: [], blobs: new Map() }]
   }
 
-  /** Returns a test for paths that the previous scan is known not to have had, so that leaving them out deletes no file in a mirror. */
+  /** Those of the latest scan that has ended. */
+  get sections(): readonly Section[] {
+    return this.#sections
+  }
+
+  /** As `newSince`. Without a previous scan, nothing is known to be new. */
   newPaths(): (path: string) => boolean {
-    const old = new Set<string>()
-    for (let path of this.#known.files.keys()) for (; !old.has(path); path = parentOf(path)) old.add(path)
-    return (path) => old.size > 0 && !old.has(path)
+    const paths = this.#sections.flatMap(({ known }) => [...known.files.keys()])
+    return paths.length > 0 ? newSince(paths) : () => false
   }
 
-  /** The result's `entries` are complete when its `blobs` have ended. */
-  scan(root: Directory, { found }: Listing, onBytes: (bytes: number) => void) {
-    const scan = new Scan(root, this.#known, onBytes)
-    return { entries: scan.entries, changing: scan.changing, blobs: this.#run(scan, found) }
+  /** Yields the new blobs. @throws {WireError} if a reader would reject an entry. */
+  async *scan(root: Directory, listing: Listing, onBytes: (bytes: number) => void): AsyncGenerator<NewBlob> {
+    const byFirst = new Map(this.#sections.map((one) => [one.found[0], one]))
+    const parts = sectionsOf(listing.found).map((found) => {
+      const old = byFirst.get(found[0])
+      const isSame = old?.found.length === found.length && old.found.every((one, at) => one === found[at])
+      return { found, kept: isSame && old.changing.length === 0 ? old : undefined }
+    })
+    const replaced = [...new Set(this.#sections).difference(new Set(parts.map(({ kept }) => kept)))]
+    const before = {
+      files: new Map(replaced.flatMap(({ known }) => [...known.files])),
+      packs: new Map(replaced.flatMap(({ known }) => [...known.packs])),
+    }
+    const sections: Section[] = []
+    for (const { found, kept } of parts) {
+      const scan = new Scan(root, before, onBytes)
+      for (const group of kept ? [] : groupsOf(found, ({ stats }) => (stats.isFile() ? stats.size : 0)))
+        for (const blob of scan.read(group)) {
+          if (blob) yield blob
+          // Peers may be waiting for blocks.
+          await nextTurn()
+        }
+      const { known, changing, entries, isChanged } = scan
+      if (isChanged) this.#isSaved = false
+      sections.push(kept ?? { found, known, changing, pages: encodePages(entries), blobs: partsOf(entries) })
+    }
+    this.#sections = sections
   }
 
-  async *#run(scan: Scan, found: Listing['found']): AsyncGenerator<NewBlob> {
-    for (const group of groupsOf(found, ({ stats }) => (stats.isFile() ? stats.size : 0)))
-      for (const blob of scan.read(group)) {
-        if (blob) yield blob
-        // Peers may be waiting for blocks.
-        await nextTurn()
-      }
-    this.#known = scan.known
-    if (scan.isChanged) this.#notes.write({ files: [...scan.known.files.values()], packs: [...scan.known.packs] })
+  /** Spares the next command from reading the files again. It takes time for each file, so it goes with a full scan. */
+  save(): void {
+    if (this.#isSaved) return
+    const files = this.#sections.flatMap(({ known }) => [...known.files.values()])
+    this.#notes.write({ files, packs: this.#sections.flatMap(({ known }) => [...known.packs]) })
+    this.#isSaved = true
   }
 }
 
+/** Of one section. */
 class Scan {
   readonly entries: Entry[] = []
-  /** Files that were being written. Each keeps its previous entry, so that mirrors do not delete it. */
   readonly changing: string[] = []
   readonly known: Known = { files: new Map(), packs: new Map() }
   isChanged = false
@@ -76,7 +123,7 @@ class Scan {
   }
 
   /** Adds the entries of one group. Yields undefined after long work without a new blob. */
-  *read(group: Listing['found']): Generator<NewBlob | undefined> {
+  *read(group: Found[]): Generator<NewBlob | undefined> {
     using _kept = this.#root.keepOpen()
     const members: Member[] = []
     for (const { path, stats } of group) {
@@ -158,6 +205,31 @@ class Scan {
       offset += entry.sizeBytes
     }
   }
+}
+
+function sectionsOf(found: readonly Found[]): Found[][] {
+  const sections: Found[][] = []
+  for (let from = 0, at = 0; at < found.length; at++) {
+    if (!found[at]?.endsPage && at < found.length - 1) continue
+    sections.push(found.slice(from, at + 1))
+    from = at + 1
+  }
+  return sections
+}
+
+function partsOf(entries: readonly Entry[]): Map<string, Parts> {
+  const blobs = new Map<string, Parts>()
+  let members: Parts = []
+  for (const file of filesOf(entries)) {
+    const { path, sizeBytes, pack } = file
+    if (pack?.offset === 0) {
+      members = []
+      blobs.set(pack.digest, members)
+    }
+    if (pack) members.push({ path, sizeBytes, offset: 0 })
+    else for (const block of blocksOf(file)) blobs.set(block.digest, [{ ...block, path }])
+  }
+  return blobs
 }
 
 function attributesOf({ mode, mtimeMs }: Stats): { mode: number; mtimeMs: number } {

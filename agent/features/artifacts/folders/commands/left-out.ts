@@ -7,7 +7,8 @@
 
 import { readFileSync, readSync, type Stats } from 'node:fs'
 import { basename } from 'node:path'
-import { parentOf, pathText } from '../../../../../protocols/artifact/tree.ts'
+import { parentOf } from '../../../../../protocols/artifact/outline.ts'
+import { pathText } from '../../../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../../../base/error.ts'
 import { decodeText, encodingFault, splitLines } from '../../../../base/user-text.ts'
 import { type Directory, stampOf, unlessGone } from './directory.ts'

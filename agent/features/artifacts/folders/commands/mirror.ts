@@ -12,7 +12,8 @@ import * as fs from 'node:fs'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { SMALL_FILE_BYTES_MAX, type TreeVersion } from '../../../../../protocols/artifact/blocks.ts'
 import type { Entry, FileEntry, SizedBlob } from '../../../../../protocols/artifact/entry.ts'
-import { parentOf, pathText } from '../../../../../protocols/artifact/tree.ts'
+import { parentOf } from '../../../../../protocols/artifact/outline.ts'
+import { pathText } from '../../../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../../../base/error.ts'
 import { createReceivedLink } from '../../../../linux/files/held-path.ts'
 import { showSize } from '../../../../tools/cli/measures.ts'
@@ -38,7 +39,9 @@ type Room = 'ample' | 'tight' | 'after-deleting'
 type FileStep = Step & { entry: FileEntry }
 type MirrorInit = {
   root: Directory
+  /** The whole tree or, with `removed`, its changes since an update that was completed. */
   entries: readonly Entry[]
+  removed?: readonly string[] | undefined
   version: TreeVersion
   receipts: Receipts
   /** The directory is new, and gets its real name only when it is complete. */
@@ -106,8 +109,8 @@ export class Mirror {
 
   /** The caller finishes the receipts afterwards. Deletions come last, unless they make way or room for something. */
   async update(read: ReadBlobs): Promise<Changes> {
-    const { entries, version, receipts, isStaging } = this.#init
-    for (const path of receipts.paths().filter((one) => receipts.isPending(one))) {
+    const { entries, removed, version, receipts, isStaging } = this.#init
+    for (const path of removed ? [] : receipts.paths().filter((one) => receipts.isPending(one))) {
       if (this.#isDue()) await this.#pause()
       this.#root.unlink(partialOf(path))
       // Otherwise a publisher could add any number, by listing new files and never sending them.
@@ -174,8 +177,9 @@ export class Mirror {
 
   /** What the publisher has deleted, each directory after its contents. */
   #obsolete(): string[] {
-    const listed = new Set(this.#init.entries.map(({ path }) => path))
-    const paths = this.#init.receipts.paths().filter((path) => !listed.has(path))
+    const { entries, receipts, removed = receipts.paths() } = this.#init
+    const listed = new Set(entries.map(({ path }) => path))
+    const paths = removed.filter((path) => !listed.has(path))
     return paths.sort().reverse()
   }
 

@@ -6,6 +6,7 @@
 import { existsSync } from 'node:fs'
 import { setTimeout as delay } from 'node:timers/promises'
 import { pathText } from '../../../../../protocols/artifact/tree.ts'
+import { WireError } from '../../../../../protocols/error.ts'
 import { AgentError } from '../../../../base/error.ts'
 import { printable } from '../../../../base/printable.ts'
 import { agreed } from '../../../../tools/cli/agreement.ts'
@@ -18,7 +19,7 @@ import { Exclusions, IGNORE_FILE } from './left-out.ts'
 import { Mounts } from './mounts.ts'
 import { Notes } from './notes.ts'
 import { Retries } from './retries.ts'
-import { type Listing, listFolder } from './scan.ts'
+import { type Listing, listChanges, listFolder } from './scan.ts'
 import { framed, RECENT_BYTES_MAX, Supplier } from './supplier.ts'
 import { Watcher } from './watcher.ts'
 
@@ -30,8 +31,13 @@ const RECENT_MS = 60_000
 const LEFT_OUT_NAMED_MAX = 20
 
 type Naming = { name: string; description?: string; network?: string }
-/** Reads all new blobs of a scan. With `hasRoom`, the agent could store the whole folder. */
-type TakeBlobs = (blobs: AsyncIterable<NewBlob>, hasRoom: boolean) => Promise<unknown>
+type How = {
+  /** Takes the new blobs while they are read, if the agent has room for the whole folder. */
+  send?: (blobs: AsyncIterable<NewBlob>) => Promise<unknown>
+  watcher?: Watcher
+  /** What the watcher has seen since a scan that succeeded. Without it, the whole folder is listed. */
+  since?: { listing: Listing; changed: ReadonlySet<string> } | undefined
+}
 type OnVersion = (result: FolderResult, isFirst: boolean) => void
 
 export class Publisher {
@@ -83,17 +89,15 @@ export class Publisher {
     const { client } = this.#session
     using supplier = new Supplier(this.#folder, signal)
     const source = await supplier.connect(client)
-    const recent = new Map<string, Uint8Array>()
     const query = { source, name: this.#naming.name }
-    const { entries, changing } = await this.#scan(supplier.closed, (blobs, hasRoom) =>
-      hasRoom ? client.upload('folders/copy', query, sent(blobs), supplier.closed) : keepRecent(blobs, recent),
-    )
+    const send = (blobs: AsyncIterable<NewBlob>) => client.upload('folders/copy', query, sent(blobs), supplier.closed)
+    const { manifest, changing } = await this.#scan(supplier, { send })
     if (changing[0] !== undefined) {
       throw new AgentError('failed', `${pathText(changing[0])} changed while it was being read`, {
         next: 'Run the command again, or add --follow to keep publishing changes.',
       })
     }
-    return await this.#publish({ source, manifest: supplier.offer(entries, recent), inPlace: false }, supplier.closed)
+    return await this.#publish({ source, manifest, inPlace: false }, supplier.closed)
   }
 
   /** Runs until interrupted, or until the name is unpublished or reused. Once started, it outlasts restarts of the agent. */
@@ -113,14 +117,13 @@ export class Publisher {
   async #serve(onVersion: OnVersion, signal: AbortSignal): Promise<never> {
     using supplier = new Supplier(this.#folder, signal)
     const source = await supplier.connect(this.#session.client)
-    for (let served: string | undefined; ;) {
-      using watcher = new Watcher()
+    using watcher = new Watcher()
+    for (let served: string | undefined, since: How['since']; ;) {
       let retryMs: number | undefined
+      let listing: Listing | undefined
       try {
-        const recent = new Map<string, Uint8Array>()
-        const { entries, changing } = await this.#scan(supplier.closed, (blobs) => keepRecent(blobs, recent), watcher)
+        const { manifest, changing, ...scanned } = await this.#scan(supplier, { watcher, since })
         this.#reportBusy(changing)
-        const manifest = supplier.offer(entries, recent)
         if (manifest !== served) {
           const result = await this.#publish({ source, manifest, inPlace: true }, supplier.closed)
           if (manifest !== this.#published) onVersion(result, this.#published === undefined)
@@ -128,12 +131,14 @@ export class Publisher {
           this.#published = manifest
         }
         this.#retries.succeeded()
+        listing = scanned.listing
       } catch (error) {
         supplier.closed.throwIfAborted()
         if (this.#published === undefined) throw error
         retryMs = this.#retries.failed(error)
       }
-      await watcher.settled(supplier.closed, retryMs)
+      const changed = await watcher.settled(supplier.closed, retryMs)
+      since = listing && changed && { listing, changed }
     }
   }
 
@@ -165,22 +170,27 @@ export class Publisher {
       )
   }
 
-  async #scan(signal: AbortSignal, take: TakeBlobs, watcher?: Watcher) {
+  /** Offers the folder as it is now. */
+  async #scan(supplier: Supplier, { send, watcher, since }: How) {
     const { client, terminal } = this.#session
     this.#mounts.check()
     using root = new Directory(this.#folder)
-    const listing = await listFolder(root, watcher?.add, watcher && this.#hashes.newPaths(), this.#exclusions)
+    const options = { watcher, exclusions: this.#exclusions }
+    const patched = since && (await listChanges(root, since.listing, since.changed, options))
+    if (!patched) watcher?.reset()
+    const listing = patched ?? (await listFolder(root, { ...options, isNew: watcher && this.#hashes.newPaths() }))
+    const sizeBytes = listing.found.reduce((sum, { stats }) => sum + (stats.isFile() ? stats.size : 0), 0)
     this.#reportLeftOut(listing)
     const device = root.stat('')?.dev
     this.#mounts.update(
-      listing.found.flatMap(({ path, stats }) => (stats.isDirectory() && stats.dev !== device ? path : [])),
+      listing.found.filter(({ stats }) => stats.dev !== device && stats.isDirectory()).map(({ path }) => path),
     )
     for (const { path, why } of listing.skipped)
       if (!this.#skipped.has(path)) terminal.note(`Skipped ${printable(pathText(path))}: ${why}.`)
     this.#skipped = new Set(listing.skipped.map(({ path }) => path))
     let hasRoom = false
     if (this.#published === undefined) {
-      const request = { ...this.#naming, copyBytes: watcher ? 0 : listing.sizeBytes }
+      const request = { ...this.#naming, copyBytes: watcher ? 0 : sizeBytes }
       const checked = await client.post<CheckResult>('folders/check', request)
       // Later versions go to the same network, even if the default changes.
       this.#naming.network = checked.network
@@ -188,14 +198,24 @@ export class Publisher {
     }
     using progress = new Progress(terminal.progressOutput, `Reading ${this.#naming.name}`)
     let doneBytes = 0
-    const { blobs, ...result } = this.#hashes.scan(root, listing, (bytes) => {
-      signal.throwIfAborted()
+    const previous = this.#hashes.sections
+    const blobs = this.#hashes.scan(root, listing, (bytes) => {
+      supplier.closed.throwIfAborted()
       doneBytes += bytes
-      progress.show(doneBytes, listing.sizeBytes)
+      progress.show(doneBytes, sizeBytes)
     })
-    await take(blobs, hasRoom)
-    if (!(await blobs.next()).done) throw new AgentError('failed', 'the agent stopped reading the folder')
-    return result
+    try {
+      if (send && hasRoom) await send(blobs)
+      const recent = await recentOf(blobs)
+      const { sections } = this.#hashes
+      // The agent has answered before the upload ended.
+      if (sections === previous) throw new AgentError('failed', 'the agent stopped reading the folder')
+      if (!patched) this.#hashes.save()
+      return { listing, manifest: supplier.offer(sections, recent), changing: sections.flatMap((one) => one.changing) }
+    } catch (cause) {
+      if (!(cause instanceof WireError)) throw cause
+      throw new AgentError('limit', `${this.#folder} cannot be published: ${cause.message}`, { cause })
+    }
   }
 
   async #publish(what: { source: string; manifest: string; inPlace: boolean }, signal: AbortSignal) {
@@ -215,11 +235,13 @@ async function* sent(blobs: AsyncIterable<NewBlob>): AsyncGenerator<Uint8Array> 
   for await (const { bytes } of blobs) yield* framed(bytes)
 }
 
-async function keepRecent(blobs: AsyncIterable<NewBlob>, recent: Map<string, Uint8Array>): Promise<void> {
+async function recentOf(blobs: AsyncIterable<NewBlob>): Promise<Map<string, Uint8Array>> {
+  const recent = new Map<string, Uint8Array>()
   let recentBytes = 0
   for await (const { digest, bytes, mtimeMs } of blobs) {
     if (Date.now() - mtimeMs >= RECENT_MS || recentBytes + bytes.byteLength > RECENT_BYTES_MAX) continue
     recentBytes += bytes.byteLength
     recent.set(digest, new Uint8Array(bytes))
   }
+  return recent
 }

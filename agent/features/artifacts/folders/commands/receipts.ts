@@ -19,8 +19,8 @@ type Receipt = { content?: string; mode?: number; pending?: string[]; isAdopted?
 
 export type Content = { type: 'directory' } | { type: 'link'; target: string } | ({ type: 'file' } & FileContent)
 
-/** `versions` are those of the trees that the receipts are for, each of which cuts large files in its own way. */
-type Stored = Saved & { identity?: string | undefined; versions?: TreeVersion[]; receipts: [string, Receipt][] }
+/** `versions` are those of the trees that the receipts are for, each of which cuts large files in its own way. A later line overrides the earlier ones, and null deletes. */
+type Stored = Saved & { identity?: string | undefined; versions?: TreeVersion[]; receipts: [string, Receipt | null][] }
 
 export class Receipts {
   readonly #notes: Notes<Stored>
@@ -28,6 +28,10 @@ export class Receipts {
   readonly #from: Saved
   #receipts = new Map<string, Receipt>()
   #versions = new Set<TreeVersion>()
+  /** The paths whose receipts have changed since they were saved. */
+  readonly #unsaved = new Set<string>()
+  /** From when this object last saved. */
+  #saved: { stamp: string | undefined; identity: string | undefined } | undefined
 
   /** Starts empty. `from` identifies the publisher, so that one cannot delete what another has sent. */
   constructor(folder: string, from: Saved) {
@@ -38,14 +42,28 @@ export class Receipts {
 
   /** `isReadOnly` loads another publisher's receipts too. */
   load({ isReadOnly = false } = {}): void {
-    const saved = this.#notes.read()
+    const lines = this.#notes.readAll()
+    const saved = lines.at(-1)
     if (saved && (isReadOnly || [this.#from.origin, UNDECIDED].includes(saved.origin))) {
-      this.#receipts = new Map(saved.receipts)
+      for (const [path, receipt] of lines.flatMap(({ receipts }) => receipts))
+        if (receipt) this.#receipts.set(path, receipt)
+        else this.#receipts.delete(path)
       this.#versions = new Set(saved.versions ?? [1])
     }
     // Another disk, or a restored copy: its files may be out of date rather than edited.
     if (saved?.identity !== undefined && saved.identity !== this.#identity())
       for (const receipt of this.#receipts.values()) receipt.pending ??= []
+  }
+
+  /** Whether these are still the saved receipts of the same folder and publisher, so that they need not be loaded again. */
+  areCurrent({ origin, network }: Saved): boolean {
+    const { stamp, identity } = this.#saved ?? {}
+    const isSame = origin === this.#from.origin && network === this.#from.network
+    return isSame && stamp !== undefined && stamp === this.#notes.stamp() && identity === this.#identity()
+  }
+
+  get isEmpty(): boolean {
+    return this.#receipts.size === 0
   }
 
   get versions(): ReadonlySet<TreeVersion> {
@@ -86,7 +104,7 @@ export class Receipts {
 
   /** Notes that the user had a private file of their own here. The publisher may know no more of it than its hash, so it must not expose it. */
   adopt(path: string): void {
-    this.#receipts.set(path, { ...this.#receipts.get(path), isAdopted: true })
+    this.#set(path, { ...this.#receipts.get(path), isAdopted: true })
   }
 
   isAdopted(path: string): boolean {
@@ -95,6 +113,7 @@ export class Receipts {
 
   forget(path: string): void {
     this.#receipts.delete(path)
+    this.#unsaved.add(path)
   }
 
   begin(entries: readonly Entry[], version: TreeVersion): void {
@@ -102,25 +121,38 @@ export class Receipts {
     for (const entry of entries) {
       const receipt = this.#receipts.get(entry.path)
       const pending = [...new Set([idOf(entry), ...(receipt?.pending ?? [])])].slice(0, PENDING_MAX)
-      this.#receipts.set(entry.path, { ...receipt, pending })
+      this.#set(entry.path, { ...receipt, pending })
     }
     if (entries.length > 0) this.#save()
   }
 
-  /** Returns false if the receipts could not be saved. The folder may still be at a `temporary` path. */
-  finish(entries: readonly Entry[], version: TreeVersion, temporary?: string): boolean {
+  /**
+   * `entries` are the whole tree, or with `removed` only its changes. The folder may still be at a `temporary` path.
+   * Returns false if the receipts could not be saved.
+   */
+  finish(
+    entries: readonly Entry[],
+    version: TreeVersion,
+    { removed, temporary }: { removed?: readonly string[] | undefined; temporary?: string } = {},
+  ): boolean {
+    const receipts = entries.map((entry): [string, Receipt] => {
+      const mode = 'mode' in entry && { mode: entry.mode }
+      return [entry.path, { content: idOf(entry), ...mode, ...(this.isAdopted(entry.path) && { isAdopted: true }) }]
+    })
     this.#versions = new Set([version])
-    this.#receipts = new Map(
-      entries.map((entry) => [
-        entry.path,
-        {
-          content: idOf(entry),
-          ...('mode' in entry && { mode: entry.mode }),
-          ...(this.isAdopted(entry.path) && { isAdopted: true }),
-        },
-      ]),
-    )
+    if (removed) {
+      for (const path of removed) this.forget(path)
+      for (const [path, receipt] of receipts) this.#set(path, receipt)
+    } else {
+      this.#receipts = new Map(receipts)
+      this.#saved = undefined
+    }
     return this.#save(temporary)
+  }
+
+  #set(path: string, receipt: Receipt): void {
+    this.#receipts.set(path, receipt)
+    this.#unsaved.add(path)
   }
 
   #identity(path = this.#folder): string | undefined {
@@ -129,8 +161,20 @@ export class Receipts {
   }
 
   #save(path?: string): boolean {
-    const [identity, versions, receipts] = [this.#identity(path), [...this.#versions], [...this.#receipts]]
-    return this.#notes.write({ ...this.#from, identity, versions, receipts })
+    const identity = this.#identity(path)
+    const line = (receipts: Stored['receipts']) => ({
+      ...this.#from,
+      identity,
+      versions: [...this.#versions],
+      receipts,
+    })
+    // The first line is short, since finding a copy's origin reads it.
+    const isSaved = this.#saved
+      ? this.#notes.append(line(Array.from(this.#unsaved, (one) => [one, this.#receipts.get(one) ?? null])))
+      : this.#notes.write(line([]), line([...this.#receipts]))
+    this.#unsaved.clear()
+    this.#saved = isSaved ? { stamp: this.#notes.stamp(), identity } : undefined
+    return isSaved
   }
 }
 

@@ -7,7 +7,7 @@ import { CID } from 'multiformats/cid'
 import { blobOf, decodeManifest } from '../../../../../protocols/artifact/artifact.ts'
 import { BLOCK_BYTES_MAX, type TreeVersion } from '../../../../../protocols/artifact/blocks.ts'
 import type { Entry, SizedBlob } from '../../../../../protocols/artifact/entry.ts'
-import { decodeTree, filesOf, totalBytesOf } from '../../../../../protocols/artifact/tree.ts'
+import { decodePages, type Pages, totalBytesOf } from '../../../../../protocols/artifact/tree.ts'
 import { WireError } from '../../../../../protocols/error.ts'
 import { AgentError } from '../../../../base/error.ts'
 import { printable } from '../../../../base/printable.ts'
@@ -22,6 +22,7 @@ import type { ArtifactPart, FetchedArtifact } from '../../schemas.ts'
 import { checkSize } from '../../stated-size.ts'
 import { ByteReader } from '../byte-reader.ts'
 import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest, type FetchedFolder } from '../schemas.ts'
+import { changedEntries } from './changed-entries.ts'
 import { Directory } from './directory.ts'
 import { PARTIAL_PATTERN, type ReadBlobs, verified } from './file-writer.ts'
 import { type Changes, Mirror } from './mirror.ts'
@@ -32,7 +33,15 @@ import { Receipts } from './receipts.ts'
 /** Keeps the network busy while a batch is being written. */
 const BATCHES_AT_ONCE = 3
 
+/** While following, an update compares all files with the tree at most this often. That brings back files that were deleted here. */
+const FULL_CHECK_MS = 10 * 60_000
+
+type Tree = { version: TreeVersion; pages: Pages<Entry[]> }
+/** What `get --follow` keeps from one update to the next, so that each costs only as much as has changed. */
+export type Following = { last?: { tree: Tree; receipts: Receipts; checkedMs: number } | undefined }
+
 type Receiving = {
+  following?: Following | undefined
   /** The size in the record that the user chose, if any. */
   statedBytes: number | undefined
   to: string
@@ -48,14 +57,15 @@ export async function receiveFolder(
   session: Session,
   artifact: FetchedArtifact,
   manifest: ArtifactPart,
-  { statedBytes, to, update, cid, onKept, signal }: Receiving,
+  { following = {}, statedBytes, to, update, cid, onKept, signal }: Receiving,
 ): Promise<Placed & { sizeBytes: number; changes?: Changes }> {
   const path = pathOf(manifest, { name: artifact.name, directory: to })
   const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal, randomUUID())
-  const { entries, version } = await readTree(artifact, manifest, (blobs) =>
-    readBlobs(session, artifact, blobs, signal),
-  )
-  const sizeBytes = totalBytesOf(filesOf(entries))
+  const { last } = following
+  following.last = undefined
+  const tree = await readTree(artifact, manifest, (blobs) => readBlobs(session, artifact, blobs, signal), last?.tree)
+  const { version, pages } = tree
+  const sizeBytes = totalBytesOf([...pages.values()].map(({ outline }) => outline))
   checkSize(artifact.name, sizeBytes, statedBytes)
   new Mounts(path).update()
   const destination = createDestination(to)
@@ -70,10 +80,16 @@ export async function receiveFolder(
   }
   if (existing?.isDirectory() === false) throw taken(path)
   if (existing) refusePlanted(folder, existing)
-  const receipts = new Receipts(folder, { origin: originOf(artifact, { cid }), network: artifact.network })
+  const from = { origin: originOf(artifact, { cid }), network: artifact.network }
+  const isRecent = last?.tree.version === version && performance.now() - last.checkedMs < FULL_CHECK_MS
+  const since = isRecent && last.receipts.areCurrent(from) ? last : undefined
+  const { entries, removed } = since
+    ? changedEntries(since.tree.pages, pages)
+    : { entries: [...pages.values()].flatMap(({ kept }) => kept), removed: undefined }
+  const receipts = since?.receipts ?? new Receipts(folder, from)
   if (!existing) receipts.begin(entries.slice(0, 1), version)
-  else receipts.load({ isReadOnly: !update })
-  if (update && receipts.paths().length === 0 && parent.names(artifact.name).length > 0)
+  else if (!since) receipts.load({ isReadOnly: !update })
+  if (update && receipts.isEmpty && parent.names(artifact.name).length > 0)
     session.terminal.note(
       printable(
         `There is no record of where the files in ${path} came from, so they all count as yours and none is deleted.`,
@@ -88,13 +104,14 @@ export async function receiveFolder(
   if (!existing) parent.create(target, mode)
   try {
     using root = new Directory(join(parent.path, target))
-    const mirror = new Mirror({ root, entries, version, receipts, isStaging, onKept, signal })
+    const mirror = new Mirror({ root, entries, removed, version, receipts, isStaging, onKept, signal })
     if (existing && !update) {
       if ((await mirror.isCurrent()) && !(cid && mirror.hasUnlisted())) return { path, sizeBytes, isNew: false }
       throw taken(path, { canUpdate: cid === undefined })
     }
     const changes = await mirror.update(read)
-    const isRecorded = receipts.finish(entries, version, root.path)
+    const isRecorded = receipts.finish(entries, version, { removed, temporary: root.path })
+    following.last = { tree, receipts, checkedMs: since?.checkedMs ?? performance.now() }
     if (isStaging) parent.rename(target, artifact.name)
     if (!isRecorded && update)
       session.terminal.note(
@@ -120,7 +137,8 @@ async function readTree(
   { cid, name }: FetchedArtifact,
   { sizeBytes }: ArtifactPart,
   readUnverified: ReadBlobs,
-): Promise<{ entries: Entry[]; version: TreeVersion }> {
+  before: Tree | undefined,
+): Promise<Tree> {
   const read: ReadBlobs = async function* (blobs) {
     let at = 0
     for await (const bytes of readUnverified(blobs)) yield verified(bytes, blobs[at++]?.digest ?? '')
@@ -130,7 +148,8 @@ async function readTree(
     const { digest } = blobOf(CID.parse(cid))
     const manifest = decodeManifest(Buffer.concat(await Array.fromAsync(read([{ digest, sizeBytes }]))))
     if (manifest.type !== 'tree') throw new WireError('malformed', 'its manifest is not a tree')
-    return { entries: await decodeTree(manifest, read), version: manifest.v }
+    const known = before?.version === manifest.v ? before.pages : undefined
+    return { version: manifest.v, pages: await decodePages(manifest, read, (entries) => entries, known) }
   } catch (cause) {
     if (!(cause instanceof WireError)) throw cause
     throw new AgentError('corrupt', `${name} is not a valid folder: ${cause.message}`, {

@@ -2,13 +2,14 @@
  * The command's end of a source (../source.ts): answers the agent's requests for a folder's blobs. The agent gets only bytes that match a
  * digest in a published list, whatever it requests and whatever has happened to the files since.
  */
+
 import { hash } from 'node:crypto'
-import type { Entry } from '../../../../../protocols/artifact/entry.ts'
-import { blocksOf, encodeTree, filesOf } from '../../../../../protocols/artifact/tree.ts'
-import { AgentError, reasonOf } from '../../../../base/error.ts'
+import { encodeTreeManifest } from '../../../../../protocols/artifact/tree.ts'
+import { AgentError } from '../../../../base/error.ts'
 import type { Client } from '../../../../tools/api/client.ts'
 import type { SourceLine } from '../schemas.ts'
 import { Directory } from './directory.ts'
+import type { Parts, Section } from './hashes.ts'
 import { readBlob } from './open-file.ts'
 
 /** Memory for the new blobs of files that were just written, per scan. */
@@ -17,15 +18,14 @@ export const RECENT_BYTES_MAX = 16 * 1024 * 1024
 const HELD_BYTES_MAX = 2 * RECENT_BYTES_MAX
 const HELD_BLOCKS_MAX = 4_096
 
-/** The parts of files that make up a block or pack. */
-type Parts = Parameters<typeof readBlob>[2][number][]
-
 export class Supplier implements Disposable {
   readonly #folder: string
   readonly #closing = new AbortController()
   /** Fires when the connection to the agent ends, with the reason. */
   readonly closed: AbortSignal
-  #blobs = new Map<string, Uint8Array | Parts>()
+  #sections: readonly Section[] = []
+  /** The manifest and the pages. */
+  #list = new Map<string, Uint8Array>()
   /** Oldest first. */
   readonly #held = new Map<string, Uint8Array>()
   #heldBytes = 0
@@ -49,22 +49,14 @@ export class Supplier implements Disposable {
   }
 
   /** Replaces what is on offer, and returns the digest of its manifest. `recent` blobs stay available after their files change. */
-  offer(entries: readonly Entry[], recent: ReadonlyMap<string, Uint8Array>): string {
-    const { manifest, pages } = this.#encode(entries)
-    this.#blobs = new Map()
-    let members: Parts = []
-    for (const file of filesOf(entries)) {
-      const { path, sizeBytes, pack } = file
-      if (pack?.offset === 0) {
-        members = []
-        this.#blobs.set(pack.digest, members)
-      }
-      if (pack) members.push({ path, sizeBytes, offset: 0 })
-      else for (const block of blocksOf(file)) this.#blobs.set(block.digest, [{ ...block, path }])
-    }
-    for (const bytes of [manifest, ...pages]) this.#blobs.set(hash('sha256', bytes), bytes)
-    for (const [digest, bytes] of recent) if (this.#blobs.has(digest)) this.#hold(digest, bytes)
-    return hash('sha256', manifest)
+  offer(sections: readonly Section[], recent: ReadonlyMap<string, Uint8Array>): string {
+    const pages = sections.flatMap((one) => one.pages)
+    const manifest = encodeTreeManifest(pages)
+    const digest = hash('sha256', manifest)
+    this.#sections = sections
+    this.#list = new Map([[digest, manifest], ...pages.map((page) => [page.digest, page.bytes] as const)])
+    for (const [one, bytes] of recent) if (this.#partsOf(one)) this.#hold(one, bytes)
+    return digest
   }
 
   [Symbol.dispose](): void {
@@ -81,12 +73,8 @@ export class Supplier implements Disposable {
     }
   }
 
-  #encode(entries: readonly Entry[]) {
-    try {
-      return encodeTree(entries)
-    } catch (cause) {
-      throw new AgentError('limit', `${this.#folder} cannot be published: ${reasonOf(cause)}`, { cause })
-    }
+  #partsOf(digest: string): Parts | undefined {
+    return this.#sections.find(({ blobs }) => blobs.has(digest))?.blobs.get(digest)
   }
 
   async *#answers(requests: AsyncIterable<SourceLine>): AsyncGenerator<Uint8Array> {
@@ -99,7 +87,7 @@ export class Supplier implements Disposable {
   }
 
   #read(digest: string): Uint8Array | undefined {
-    const blob = this.#held.get(digest) ?? this.#blobs.get(digest)
+    const blob = this.#held.get(digest) ?? this.#list.get(digest) ?? this.#partsOf(digest)
     if (blob === undefined || blob instanceof Uint8Array) return blob
     try {
       using root = new Directory(this.#folder)

@@ -26,7 +26,7 @@ function folderOf(files: Record<string, string | Buffer>): string {
 /** Without the ignore files. */
 async function published(folder: string, exclusions = new Exclusions()): Promise<string[]> {
   using root = new Directory(folder)
-  const { found } = await listFolder(root, undefined, undefined, exclusions)
+  const { found } = await listFolder(root, { exclusions })
   return found.flatMap(({ path, stats }) => (stats.isFile() && !path.endsWith('ignore') ? pathText(path) : []))
 }
 

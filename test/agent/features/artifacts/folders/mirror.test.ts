@@ -15,7 +15,7 @@ import { readBlob } from '../../../../../agent/features/artifacts/folders/comman
 import { Receipts } from '../../../../../agent/features/artifacts/folders/commands/receipts.ts'
 import { listFolder } from '../../../../../agent/features/artifacts/folders/commands/scan.ts'
 import type { Entry } from '../../../../../protocols/artifact/entry.ts'
-import { parentOf } from '../../../../../protocols/artifact/tree.ts'
+import { parentOf } from '../../../../../protocols/artifact/outline.ts'
 import { needs } from '../../../../support/needs.ts'
 
 vi.mock('node:fs', async (original) => {
@@ -97,7 +97,8 @@ it('a scan may skip an unreadable path only if it is known to be new', async () 
   await update(root, treeOf(['directory', 'none', 'one']))
   const hashes = new Hashes(root.path)
   expect(hashes.newPaths()('a/b')).toBe(false)
-  await Array.fromAsync(hashes.scan(root, await listFolder(root), () => {}).blobs)
+  await Array.fromAsync(hashes.scan(root, await listFolder(root), () => {}))
+  hashes.save()
   expect(['', 'a', 'a/a', 'a/b'].filter(new Hashes(root.path).newPaths())).toEqual(['a/b'])
 })
 

@@ -12,7 +12,7 @@ import { Notes } from '../../../../../agent/features/artifacts/folders/commands/
 import { Receipts } from '../../../../../agent/features/artifacts/folders/commands/receipts.ts'
 import { listFolder } from '../../../../../agent/features/artifacts/folders/commands/scan.ts'
 import { decodeManifest } from '../../../../../protocols/artifact/artifact.ts'
-import { blobsOf, decodeTree, encodeTree, filesOf } from '../../../../../protocols/artifact/tree.ts'
+import { blobsOf, decodeTree, encodeTreeManifest, filesOf } from '../../../../../protocols/artifact/tree.ts'
 import { run } from '../../../../support/agents.ts'
 import { seededBytes } from '../../../../support/seeded-bytes.ts'
 
@@ -42,11 +42,15 @@ async function scan(folder, afterListing = () => {}) {
   using root = new Directory(folder)
   const listing = await listFolder(root)
   afterListing()
-  const { entries, blobs } = new Hashes(folder).scan(root, listing, () => {})
-  const read = await Array.fromAsync(blobs)
+  const hashes = new Hashes(folder)
+  const read = await Array.fromAsync(hashes.scan(root, listing, () => {}))
+  hashes.save()
   for (const { digest, bytes } of read) stored.set(digest, bytes)
-  const { manifest, pages } = encodeTree(entries)
-  return { entries: await decodeTree(decodeManifest(manifest), () => pages), read }
+  const pages = hashes.sections.flatMap((one) => one.pages)
+  return {
+    entries: await decodeTree(decodeManifest(encodeTreeManifest(pages)), () => pages.map(({ bytes }) => bytes)),
+    read,
+  }
 }
 
 async function mirror(entries, folder, { version = 2, blobOf = (digest) => stored.get(digest) } = {}) {
@@ -137,7 +141,7 @@ it('updates a copy of a tree of version 1, and goes back, without taking large f
   await mirror(old, copy, { version: 1 })
   // As 0.2.0 wrote them.
   const notes = new Notes('received', copy)
-  notes.write({ ...notes.read(), versions: undefined })
+  notes.write({ ...notes.readAll().at(-1), versions: undefined })
 
   const folder = write({ changed: Buffer.concat([bytes, Buffer.from('more')]), same: bytes })
   const { kept, asked } = await mirror((await scan(folder)).entries, copy)
