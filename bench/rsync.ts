@@ -2,7 +2,8 @@
  * `agent publish` and `agent get` against rsync over ssh, between hosts in network namespaces. Both sides of each share
  * this machine's cores. Our time includes syncing to disk, and rsync's includes its login but no sync.
  *
- * `--cases=copy,update,text,crowd` chooses what is measured, and `--folders=A,B` gives other real folders.
+ * `--cases=copy,update,text,crowd` chooses what is measured, `--folders=A,B` gives other real folders, and `--turns=N`
+ * the number of runs.
  */
 import { execFileSync } from 'node:child_process'
 import * as fs from 'node:fs'
@@ -15,7 +16,7 @@ import { writeRandomFile } from './support/random.ts'
 import { SshServer } from './support/ssh.ts'
 
 const MB = 1_000_000
-const TURNS = isQuick ? 1 : 3
+const TURNS = Number(listOption('turns')?.[0] ?? (isQuick ? 1 : 3))
 const FOLDERS = listOption('folders') ?? ['/usr/include', '/usr/share']
 const SCATTERED_EDITS = 150
 
@@ -77,7 +78,7 @@ async function crowd(setting: Setting): Promise<void> {
   const { folder, file } = await randomFile(setting, scaled(200))
   for (const [what, source] of Object.entries({ 'a file': file, 'the same in a folder': folder })) {
     const job = { source, receivers: 4, rate: '100mbit' }
-    await compare(setting, `${what}, to four machines at 100 Mbit/s`, job, 'ms', { timesAtMost: 1 / 3 })
+    await compare(setting, `${what}, to four machines at 100 Mbit/s`, job, 'ms', { timesAtMost: 0.33 })
   }
 }
 

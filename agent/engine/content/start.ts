@@ -48,6 +48,7 @@ type ContentDeps = {
   access: {
     gate: Pick<Gate, 'isMember'>
     mayFetch(peerId: string, network: string, verbs?: readonly string[]): boolean
+    couldFetch(peerId: string, network: string): boolean
     mayAsk(peerId: string, network: string): boolean
     noteLie(lie: Lie): void
     isRevoked(peerId: string): boolean
@@ -96,8 +97,9 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const fetching = { streams, downloads, log, onFault }
   const minimumRate = new MinimumRate()
   const reach = host.ensureConnected.bind(host)
+  const rights = { mayAsk, couldFetch: access.couldFetch.bind(access) }
   const fetcher = stack.use(
-    new Fetcher({ ...fetching, blobs, self, ...(bulk && { bulk }), mayAsk, reach, onLie, guardFile, minimumRate }),
+    new Fetcher({ ...fetching, ...rights, blobs, self, ...(bulk && { bulk }), reach, onLie, guardFile, minimumRate }),
   )
 
   const sign: PieceServerInit['sign'] = (digest, network, { sizeBytes, root }) => {

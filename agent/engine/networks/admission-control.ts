@@ -13,8 +13,7 @@ import type { Members } from '../catalog/members.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { Audit } from '../credentials/audit/audit.ts'
 import { Invitations } from '../credentials/issuing/invitations.ts'
-import type { Roll } from '../credentials/issuing/issuing.ts'
-import { Issuer } from '../credentials/issuing/issuing.ts'
+import { Issuer, type Roll } from '../credentials/issuing/issuing.ts'
 import { type NetworkChange, Networks } from '../credentials/joined-networks.ts'
 import type { NodeKey } from '../credentials/keys/node-key.ts'
 import { peerIdOf, publisherOf } from '../credentials/keys/peer-id.ts'
@@ -176,6 +175,13 @@ export class AdmissionControl implements Disposable {
     const name = this.nameOf(membership, member)
     this.audit.append({ event: 'access.refused', network: membership.name, peerId, name, why })
     return false
+  }
+
+  /** Whether a member would get this node's files if it asked. Nothing is audited, since it has not. */
+  couldFetch(peerId: string, id: string): boolean {
+    const membership = this.networks.get(id)
+    const member = membership && this.gate.memberOf(membership.network, peerId)
+    return member !== undefined && membership?.decide(member, membership.self, 'content:fetch').allowed === true
   }
 
   /** Whether a network's content may be requested from a peer. Non-members must not learn of the network, and another spelling of a peer id would get its owner blamed. */

@@ -88,6 +88,19 @@ it('sends a single file as a difference, and gives that up for a large one that 
   expect((await laptop.status()).warnings.map(({ code }) => code)).not.toContain('peer.fault')
 })
 
+it('tells no checksums to a publisher that may not fetch', async () => {
+  await says(nas, 'deny', 'pi', 'content:fetch', '--yes')
+  await expect.poll(async () => await says(laptop, 'policy', 'show')).toBe(await says(nas, 'policy', 'show'))
+  const bytes = data.subarray(0, 100_000)
+  for (const version of [1, 2]) {
+    fs.writeFileSync(lab.path('report'), Buffer.concat([bytes, Buffer.of(version)]))
+    await says(pi, 'publish', lab.path('report'))
+    await knows(laptop, 'report', version)
+    expect(await cost(laptop, 'get', 'report', '--to', lab.path('got'), '--update')).toBe(100_001)
+  }
+  await says(nas, 'policy', 'undo', '--yes')
+})
+
 it('sends differences to `get` and `pin`, and the result is served on when the publisher is gone', async () => {
   create('docs', 2)
   await says(nas, 'publish', lab.path('docs'))

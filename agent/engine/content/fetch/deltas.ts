@@ -28,7 +28,13 @@ const TOO_LONG = { bytes: 16 * 1024 * 1024, share: 0.5 }
 const BASE_TIMES_MAX = 8
 const PEERS_MAX = 256
 
-type DeltasInit = { blobs: Blobs; sessions: PieceSessions; limits: { openMs: number; pieceMs: number } }
+type DeltasInit = {
+  blobs: Blobs
+  sessions: PieceSessions
+  limits: { openMs: number; pieceMs: number }
+  /** Whether the peer may fetch the network's files. The checksums of a base tell about its content. */
+  couldFetch: (peerId: string, network: string) => boolean
+}
 type Wanted = SmallBlob &
   Fetching & {
     /** Called for each segment with its size on the wire, and how much of the blob is done. */
@@ -51,17 +57,18 @@ export class Deltas {
   async fetch(blob: Wanted, openBase: () => Promise<BlobSource | undefined>, signal: AbortSignal): Promise<boolean> {
     const { peerId, sizeBytes, network } = blob
     if (network === OPEN_NETWORK_ID || sizeBytes === 0 || this.#init.blobs.index.partial(blob.digest)) return false
+    if (!this.#init.couldFetch(peerId, network)) return false
     const useless = this.#useless.get(peerId) ?? 0
     if (useless >= USELESS.inRow && useless % USELESS.oneIn !== 0) {
       this.#useless.set(peerId, useless + 1)
       return false
     }
-    const source = await openBase()
+    let source: BlobSource | undefined
     try {
+      source = await openBase()
       if (!source || source.sizeBytes > Math.min(BASE_BYTES_MAX, BASE_TIMES_MAX * sizeBytes + PIECE_BYTES)) return false
       this.#init.blobs.checkRoom(sizeBytes, blob)
-      const read = (offset: number, length: number) => source.read(offset, length, signal)
-      return await this.#fetch(blob, await Base.of({ sizeBytes: source.sizeBytes, read }), signal)
+      return await this.#fetch(blob, await baseFrom(source, signal), signal)
     } catch (error) {
       // The base may be damaged, or take the room that the blob needs.
       if (signal.aborted || !(isRefusal(error) || error instanceof AgentError)) throw error
@@ -104,4 +111,8 @@ export class Deltas {
     const isUseful = receivedBytes < (1 - USELESS.share) * doneBytes
     this.#useless.set(blob.peerId, isUseful ? 0 : (this.#useless.get(blob.peerId) ?? 0) + 1)
   }
+}
+
+function baseFrom(source: BlobSource, signal: AbortSignal): Promise<Base> {
+  return Base.of({ sizeBytes: source.sizeBytes, read: (offset, length) => source.read(offset, length, signal) })
 }

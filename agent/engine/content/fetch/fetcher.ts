@@ -72,6 +72,8 @@ export type FetcherInit = {
   log: Log
   /** Whether a suggested peer may be asked in a network. Defaults to false. */
   mayAsk?: (peerId: string, network: string) => boolean
+  /** Whether a peer may fetch a network's files, which it must for a difference. Defaults to false. */
+  couldFetch?: (peerId: string, network: string) => boolean
   /** Connects to a stranger if necessary. */
   reach?: (peerId: string, signal: AbortSignal) => Promise<void>
   /** Held during each fetch that has no `guard` of its own. */
@@ -120,9 +122,9 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     this.#minimumRate = init.minimumRate ?? new MinimumRate()
     this.#deliveries = new Deliveries(this.#limits.pieceMs)
     this.#sessions = new PieceSessions(init.streams, init.bulk, this.#deliveries)
-    const { blobs, bulk } = init
+    const { blobs, bulk, couldFetch = () => false } = init
     this.#whole = new WholeBlobs({ blobs, sessions: this.#sessions, bulk, openMs: this.#limits.openMs })
-    this.#deltas = new Deltas({ blobs, sessions: this.#sessions, limits: this.#limits })
+    this.#deltas = new Deltas({ blobs, sessions: this.#sessions, limits: this.#limits, couldFetch })
   }
 
   /** Bytes of pieces received since the start. */

@@ -204,6 +204,7 @@ export class ContentNode implements AsyncDisposable {
       ...(minimumRate && { minimumRate }),
       downloads: this.downloads,
       mayAsk: () => true,
+      couldFetch: () => true,
       log: store.log,
       onFault: (fault) => this.faults.push(fault),
       onLie: (lie) => this.lies.push(lie),

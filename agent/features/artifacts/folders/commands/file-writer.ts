@@ -139,7 +139,7 @@ export class FileWriter {
       if (!here) changes.receivedBytes += block.sizeBytes
       writeSparse(fd, bytes, block.offset)
     }
-    fs.ftruncateSync(fd, entry.sizeBytes)
+    if (fs.fstatSync(fd).size < entry.sizeBytes) fs.ftruncateSync(fd, entry.sizeBytes)
   }
 
   #nameOf({ entry }: FileToWrite): string {

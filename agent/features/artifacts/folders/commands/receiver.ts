@@ -117,9 +117,11 @@ export async function receiveFolder(
       session.terminal.note(
         'Cannot write to ~/.cache, so the next update will keep old files as if they were yours. Set XDG_CACHE_HOME to a directory that you own.',
       )
+    const isChanged = changes.written + changes.removed > 0
     // The copy is complete, whether or not the agent can serve it to others.
-    if (existing) await session.client.post('folders/refresh', folderOf(artifact), signal).catch(() => undefined)
-    return { path, sizeBytes, isNew: !existing || changes.written + changes.removed > 0, ...(existing && { changes }) }
+    if (existing && isChanged)
+      await session.client.post('folders/refresh', folderOf(artifact), signal).catch(() => undefined)
+    return { path, sizeBytes, isNew: !existing || isChanged, ...(existing && { changes }) }
   } finally {
     if (isStaging) parent.remove(target)
   }
