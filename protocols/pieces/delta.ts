@@ -5,9 +5,10 @@
  * Checksums can collide, so a result that does not match its digest is no lie.
  */
 import { promisify } from 'node:util'
-import { constants, crc32, zstdCompress, zstdDecompress } from 'node:zlib'
+import { crc32, zstdCompress, zstdDecompress } from 'node:zlib'
 import { chunkLength } from '../chunking.ts'
 import { WireError } from '../error.ts'
+import { ZSTD_PARAMS } from './compression.ts'
 
 const MIB = 1024 * 1024
 /** A chunk has 1.5 times 2^bits bytes on average. With the fewest, an edit costs about 2 KB, and the checksums are 0.4 % of the base. */
@@ -23,8 +24,6 @@ export const SEGMENT_BYTES_MAX = 4 * MIB
 const WINDOW_BYTES = 3 * MIB
 /** The first of the base's chunks to copy, their number, and the length of the new bytes that follow. */
 const STEP_BYTES = 2 + 2 + 4
-/** 8 MiB. */
-const WINDOW_LOG_MAX = 23
 
 type Chunks = AsyncIterable<Uint8Array> | Iterable<Uint8Array>
 export type BaseSource = { sizeBytes: number; read(offset: number, length: number): Chunks }
@@ -64,10 +63,7 @@ export class Base {
 
   /** The bytes that a segment describes. @throws {WireError} `malformed` */
   async apply({ sizeBytes, encoded }: Segment): Promise<Uint8Array> {
-    const options = {
-      maxOutputLength: encodedBytesMax(sizeBytes),
-      params: { [constants.ZSTD_d_windowLogMax]: WINDOW_LOG_MAX },
-    }
+    const options = { maxOutputLength: encodedBytesMax(sizeBytes), params: ZSTD_PARAMS }
     const steps = await promisify(zstdDecompress)(encoded, options).catch((cause: unknown) => {
       throw new WireError('malformed', 'a difference that cannot be decompressed', { cause })
     })

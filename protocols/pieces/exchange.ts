@@ -7,7 +7,8 @@
 import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
-import { FRAME_BYTES_MAX, type Frames } from '../frame.ts'
+import { encodeFrame, FRAME_BYTES_MAX, type Frames } from '../frame.ts'
+import { compressPiece, decompressPiece } from './compression.ts'
 import { type Base, CHECKSUMS_BYTES_MAX, CHUNK_BITS, encodedBytesMax, SEGMENT_BYTES_MAX } from './delta.ts'
 import { LIST_STATEMENT_BYTES_MAX } from './list-statement.ts'
 import {
@@ -53,6 +54,8 @@ export const blobUse = z.object({
 })
 /** The network is the open one by default. */
 const scope = { network: bytes32.exactOptional(), ...blobUse.shape }
+/** In a request: the pieces may be compressed. In the answer: they are. */
+const zstd = z.literal(true).exactOptional()
 const run = { digest: bytes32, from: index, count: z.int().min(1).max(GET_PIECES_MAX) }
 const requestSchema = z.discriminatedUnion('op', [
   z.object({ op: z.literal('have'), digests: z.array(bytes32).min(1).max(HAVE_DIGESTS_MAX), ...scope }),
@@ -63,7 +66,7 @@ const requestSchema = z.discriminatedUnion('op', [
     count: z.int().min(0).max(HASHES_MAX),
     ...scope,
   }),
-  z.object({ op: z.literal('get'), ...run, ...scope }),
+  z.object({ op: z.literal('get'), ...run, zstd, ...scope }),
   z.object({
     op: z.literal('delta'),
     ...run,
@@ -111,14 +114,14 @@ const hashesAnswer = z.object({
   /** The signed list (list-statement.ts). Not verified here. */
   signed: bytesUpTo(LIST_STATEMENT_BYTES_MAX).exactOptional(),
 })
-const getAnswer = z.object({ lengthBytes: z.int().min(1) })
+const getAnswer = z.object({ lengthBytes: z.int().min(1), zstd })
 const deltaAnswer = z.object({ ready: z.literal(true) })
-const segmentHead = getAnswer.extend({ sizeBytes: z.int().min(1).max(SEGMENT_BYTES_MAX) })
+const segmentHead = z.object({ lengthBytes: z.int().min(1), sizeBytes: z.int().min(1).max(SEGMENT_BYTES_MAX) })
 
 export type PieceRequest = z.infer<typeof requestSchema>
 export type DeltaRequest = Extract<PieceRequest, { op: 'delta' }>
 /** Raw bytes, whose length goes into the frame before them. */
-export type Bytes = { lengthBytes: number; chunks: AsyncIterable<Uint8Array> }
+export type Bytes = { lengthBytes: number; zstd?: true; chunks: AsyncIterable<Uint8Array> }
 /** Yields the segments of a difference from a base with these checksums. */
 export type Delta = (checksums: Uint8Array) => AsyncIterable<Bytes & { sizeBytes: number }>
 export type BlobUse = z.infer<typeof blobUse>
@@ -148,6 +151,8 @@ export class PieceAsker {
   /** The fields that every request has. */
   readonly scope: Pick<PieceRequest, 'network'> & BlobUse
   readonly #frames: Frames
+  /** Whether the pieces of the latest answer are compressed. */
+  #isCompressed = false
 
   /** Asks in a closed network, if one is given. */
   constructor(frames: Frames, network?: Uint8Array, use: BlobUse = {}) {
@@ -186,7 +191,8 @@ export class PieceAsker {
     if (typeof lengthBytes === 'number') {
       const isExpected = list instanceof WireError ? lengthBytes <= expectedBytes : lengthBytes === expectedBytes
       if (!isExpected) throw new WireError('malformed', `it has ${lengthBytes} bytes in place of ${expectedBytes}`)
-      first = await this.#frames.readBytes(lengthBytes, signal)
+      first = new Uint8Array(lengthBytes)
+      await this.readInto(first, signal)
     }
     if (list instanceof WireError) throw list
     return { stated: await this.#restOf(list, digest, { sizeBytesMax }, signal), first }
@@ -251,7 +257,7 @@ export class PieceAsker {
 
   /** Asks for pieces without waiting; `readGet` then reads the answers in the order of asking. */
   async askGet(digest: Uint8Array, from: number, count: number, signal: AbortSignal): Promise<void> {
-    await this.#ask({ op: 'get', digest, from, count }, signal)
+    await this.#ask({ op: 'get', digest, from, count, zstd: true }, signal)
   }
 
   /** Asks for the first `count` pieces as a difference from a base. `readSegment` reads the answer. */
@@ -266,17 +272,22 @@ export class PieceAsker {
     const head = decodeCbor(await this.#read(signal), segmentHead)
     // Segments of a few bytes would let a peer take for ever.
     const isSized = head.sizeBytes <= missingBytes && head.sizeBytes >= Math.min(missingBytes, PIECE_BYTES)
+    this.#isCompressed = false
     if (isSized && head.lengthBytes <= encodedBytesMax(head.sizeBytes)) return head
     throw new WireError('malformed', 'a segment of the wrong size')
   }
 
   /** The answer to the oldest `askGet` not yet answered: how many bytes of pieces follow, for `readInto` to read. */
   async readGet(signal: AbortSignal): Promise<number> {
-    return decodeGetAnswer(await this.#read(signal))
+    const answer = decodeGetAnswer(await this.#read(signal))
+    this.#isCompressed = answer.zstd === true
+    return answer.lengthBytes
   }
 
-  readInto(target: Uint8Array, signal: AbortSignal): Promise<void> {
-    return this.#frames.readInto(target, signal)
+  /** After `readGet`, the target must have the length of the next piece. */
+  async readInto(target: Uint8Array, signal: AbortSignal): Promise<void> {
+    if (!this.#isCompressed) return await this.#frames.readInto(target, signal)
+    target.set(decompressPiece(await this.#read(signal, target.byteLength), target.byteLength))
   }
 
   async #someHashes(digest: Uint8Array, from: number, count: number, signal: AbortSignal): Promise<PieceHashes> {
@@ -292,8 +303,8 @@ export class PieceAsker {
     await this.#frames.write(encodeRequest({ ...request, ...this.scope }), signal)
   }
 
-  async #read(signal: AbortSignal): Promise<Uint8Array> {
-    const bytes = await this.#frames.read(signal, FRAME_BYTES_MAX)
+  async #read(signal: AbortSignal, bytesMax = FRAME_BYTES_MAX): Promise<Uint8Array> {
+    const bytes = await this.#frames.read(signal, bytesMax)
     if (!bytes) throw new WireError('closed', 'the peer closed the stream before it answered')
     return bytes
   }
@@ -308,8 +319,8 @@ export function isRefusal(error: unknown): error is WireError {
 export const encodeGetAnswer = (lengthBytes: number): Uint8Array => encodeCbor({ lengthBytes })
 
 /** @throws {WireError} `absent` or `refused` when the peer says no, `malformed` */
-export function decodeGetAnswer(bytes: Uint8Array): number {
-  return decodeAnswer(bytes, getAnswer).lengthBytes
+export function decodeGetAnswer(bytes: Uint8Array): z.infer<typeof getAnswer> {
+  return decodeAnswer(bytes, getAnswer)
 }
 
 /** The answer to a question for `count` hashes. @throws {WireError} as `decodeGetAnswer` */
@@ -365,11 +376,12 @@ export type PieceHolder = {
  * Answers requests until the peer ends its side. A failure in the middle of pieces is thrown, and the caller resets the stream: short of
  * that there is no way to tell the peer.
  *
+ * @param frames if they are slow, pieces are compressed, and the holder must yield each piece as one chunk.
  * @param onProgress called for every request and every chunk written, so that the caller can tell a stream that stands still.
  * @throws {WireError}
  */
 export async function answerPieces(
-  frames: Pick<Frames, 'read' | 'write' | 'writeBytes' | 'turn'>,
+  frames: Pick<Frames, 'read' | 'write' | 'writeBytes' | 'turn'> & { isSlow?(): boolean },
   holder: PieceHolder,
   signal: AbortSignal,
   onProgress: (writtenBytes: number) => void,
@@ -378,7 +390,7 @@ export async function answerPieces(
     await frames.write(encodeCbor(head), signal)
     for await (const chunk of chunks) {
       const { byteLength } = chunk
-      await frames.writeBytes(chunk, signal)
+      await frames.writeBytes(head.zstd ? encodeFrame(await compressPiece(chunk)) : chunk, signal)
       onProgress(byteLength)
     }
   }
@@ -395,9 +407,10 @@ export async function answerPieces(
       const { digest, from, count, network, op: _op, ...use } = request
       await frames.write(encodeCbor(await holder.hashes(digest, from, count, signal, network, use)), signal)
     } else if (request.op === 'get') {
-      const { digest, from, count, network, op: _op, ...use } = request
+      const { digest, from, count, network, zstd: mayCompress, op: _op, ...use } = request
       const answer = await holder.get(digest, from, count, signal, network, use)
-      await ('error' in answer ? frames.write(encodeCbor(answer), signal) : send(answer))
+      if ('error' in answer) await frames.write(encodeCbor(answer), signal)
+      else await send(mayCompress && frames.isSlow?.() ? { ...answer, zstd: true } : answer)
     } else {
       const delta = (await holder.delta?.(request, signal)) ?? { error: 'unknown' }
       await frames.write(encodeCbor('error' in delta ? delta : { ready: true }), signal)

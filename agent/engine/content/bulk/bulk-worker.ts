@@ -16,6 +16,7 @@ import { closeSync, openSync, readSync, writeSync } from 'node:fs'
 import { constants, getPriority, setPriority } from 'node:os'
 import { type ConnectionOptions, connect, type TLSSocket } from 'node:tls'
 import { parentPort, workerData } from 'node:worker_threads'
+import { decompressPiece } from '../../../../protocols/pieces/compression.ts'
 import { isPiece, PIECE_BYTES, pieceBytes } from '../../../../protocols/pieces/tree.ts'
 import { every } from '../../../base/loop.ts'
 import { wireBytesRead } from '../../../base/node-internals.ts'
@@ -45,7 +46,7 @@ export type ToBulkWorker =
   /** A request whose single-frame response goes to the main thread. */
   | { type: 'ask'; connection: number; request: Uint8Array }
   /** The forwarded response is valid, and its pieces follow. */
-  | { type: 'go-on'; connection: number }
+  | { type: 'go-on'; connection: number; isCompressed: boolean }
   /** The forwarded response is a refusal. */
   | { type: 'skip'; connection: number }
   | { type: 'close'; connection: number }
@@ -119,7 +120,7 @@ port?.on('message', (message: ToBulkWorker) => {
   const target = connections.get(connection)
   if (message.type === 'get') target?.get(message)
   else if (message.type === 'ask') target?.ask(message.request)
-  else if (message.type === 'go-on') target?.goOn()
+  else if (message.type === 'go-on') target?.goOn(message.isCompressed)
   else if (message.type === 'skip') target?.skip()
   else target?.close({ why: 'closed', reason: 'no longer needed' })
 })
@@ -209,6 +210,8 @@ class Connection {
   #filledBytes = 0
   /** The piece being received, in the oldest run; undefined between responses. */
   #index: number | undefined
+  /** Whether each piece of the current run is a frame. */
+  #isCompressed = false
   /** The destination, if the current run is a whole blob. */
   #whole: WholeFile | undefined
   /** The response frame being read: first its length prefix, then its payload. */
@@ -271,7 +274,8 @@ class Connection {
     this.#write(request, undefined)
   }
 
-  goOn(): void {
+  goOn(isCompressed: boolean): void {
+    this.#isCompressed = isCompressed
     this.#begin(this.#asked[0])
     this.#release()
   }
@@ -357,7 +361,8 @@ class Connection {
         return false
       }
       if (this.#isClosed) return false
-      at += this.#index === undefined ? this.#takeFrame(bytes, at) : this.#takePiece(bytes, at, this.#index)
+      const index = this.#isCompressed ? undefined : this.#index
+      at += index === undefined ? this.#takeFrame(bytes, at) : this.#takePiece(bytes, at, index)
     }
     return !this.#isHeld && !this.#isClosed
   }
@@ -369,7 +374,13 @@ class Connection {
     const part = bytes.subarray(at, at + payload.bytes.byteLength - payload.filled)
     payload.bytes.set(part, payload.filled)
     payload.filled += part.byteLength
-    if (payload.filled === payload.bytes.byteLength) this.#answered(payload.bytes)
+    if (payload.filled < payload.bytes.byteLength) return part.byteLength
+    this.#payload = undefined
+    if (this.#index === undefined) this.#answered(payload.bytes)
+    else {
+      const { sizeBytes } = this.#asked[0] as Get
+      this.#takePiece(decompressPiece(payload.bytes, pieceBytes(sizeBytes, this.#index)), 0, this.#index)
+    }
     return part.byteLength
   }
 
@@ -377,7 +388,8 @@ class Connection {
     const prefix = this.#prefix
     prefix.value |= (byte & 0x7f) << (7 * prefix.bytes++)
     if (byte < 0x80) {
-      const bytesMax = this.#asked[0] === undefined ? ANSWER_BYTES_MAX : RUN_ANSWER_BYTES_MAX
+      const answerBytesMax = this.#asked[0] === undefined ? ANSWER_BYTES_MAX : RUN_ANSWER_BYTES_MAX
+      const bytesMax = this.#isCompressed ? PIECE_BYTES : answerBytesMax
       if (prefix.value > bytesMax || prefix.value === 0) throw new Error('invalid response length')
       this.#payload = { bytes: new Uint8Array(prefix.value), filled: 0 }
       this.#prefix = { value: 0, bytes: 0 }
@@ -386,7 +398,6 @@ class Connection {
   }
 
   #answered(payload: Uint8Array): void {
-    this.#payload = undefined
     this.#movedMs = performance.now()
     const run = this.#asked[0]
     if (run !== undefined && Buffer.compare(payload, run.answer) === 0) {
@@ -437,6 +448,7 @@ class Connection {
     this.#filledBytes = 0
     this.#movedMs = performance.now()
     if (isLast) this.#asked.shift()
+    this.#isCompressed &&= !isLast
     this.#index = isLast ? undefined : index + 1
     // Verified pieces are reported one by one, without delay.
     if ('hashes' in place) tell({ type: 'pieces', connection: this.#connection, from: index, count: 1 })

@@ -77,7 +77,7 @@ export class BulkRuns {
     const [first, ...others] = this.#connections
     if (first === undefined) throw new Error('no bulk connection is open')
     const [connection, user] = others.reduce((least, one) => (one[0].load < least[0].load ? one : least), first)
-    connection.get(user, this.#request({ op: 'get', ...run }), { run, list, fd: partial.fd })
+    connection.get(user, this.#request({ op: 'get', ...run, zstd: true }), { run, list, fd: partial.fd })
     if (!connection.isSpent) return
     // Its outstanding pieces still arrive; new requests use another connection.
     this.#connections.delete(connection)
@@ -146,7 +146,7 @@ export class BulkRuns {
   }
 
   #request(
-    what: { op: 'get'; from: number; count: number } | { op: 'hashes'; from: number; count: number },
+    what: { op: 'get'; from: number; count: number; zstd: true } | { op: 'hashes'; from: number; count: number },
   ): Uint8Array {
     const { partial, scope } = this.#init
     return encodeRequest({ ...what, digest: fromHex(partial.digest), ...scope })

@@ -237,7 +237,7 @@ export class BulkConnection {
       user.onPiece(index, rangeBytes(sizeBytes, index, 1))
   }
 
-  /** Handles the response to `ask`, or an unexpected response to a run: a refusal, or one with unknown fields. */
+  /** Handles the response to `ask`, or an unexpected response to a run: a refusal, or one with further fields. */
   #answered({ payload, isOfRun }: { payload: Uint8Array; isOfRun: boolean }): void {
     if (!isOfRun) {
       this.#answers.shift()?.resolve(payload)
@@ -246,8 +246,9 @@ export class BulkConnection {
     const [run] = this.#asked
     if (run === undefined) return
     try {
-      const isRight = decodeGetAnswer(payload) === rangeBytes(run.sizeBytes, run.from, run.count)
-      this.#post({ type: isRight ? 'go-on' : 'close', connection: this.#number })
+      const { lengthBytes, zstd: isCompressed = false } = decodeGetAnswer(payload)
+      const isRight = lengthBytes === rangeBytes(run.sizeBytes, run.from, run.count)
+      this.#post({ connection: this.#number, ...(isRight ? { type: 'go-on', isCompressed } : { type: 'close' }) })
     } catch (error) {
       if (!(error instanceof WireError)) throw error
       if (run.onNo === undefined || !isRefusal(error)) this.#post({ type: 'close', connection: this.#number })

@@ -116,5 +116,12 @@ export class WholeBlobs implements AsyncDisposable {
 
 function requestOf({ digest, network, repository = '', isPrivate, sizeBytes }: BulkBlob): Uint8Array {
   const named = network === OPEN_NETWORK_ID ? {} : { network: fromHex(network), ...useOf({ repository, isPrivate }) }
-  return encodeRequest({ op: 'get', digest: fromHex(digest), from: 0, count: pieceCount(sizeBytes), ...named })
+  return encodeRequest({
+    op: 'get',
+    digest: fromHex(digest),
+    from: 0,
+    count: pieceCount(sizeBytes),
+    zstd: true,
+    ...named,
+  })
 }

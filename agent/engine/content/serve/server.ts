@@ -28,6 +28,7 @@ import type { PieceLists } from '../store/piece-lists.ts'
 import { type Outgoing, StreamBlobSource, type StreamBlobSourceInit } from './blob-source.ts'
 import type { Recipients } from './recipients.ts'
 import { Requesters } from './requesters.ts'
+import { SlowLinks } from './slow-links.ts'
 import { Uploads } from './uploads.ts'
 
 /** Idle timeout. Requesters keep a stream open between blobs for only a few seconds. */
@@ -73,6 +74,7 @@ export class PieceServer implements AsyncDisposable {
   readonly #stopping = new AbortController()
   readonly #serving = new Set<Promise<void>>()
   readonly #requesters = new Requesters()
+  readonly #links = new SlowLinks()
   #servedBytes = 0
 
   static async start(init: PieceServerInit): Promise<PieceServer> {
@@ -173,10 +175,15 @@ export class PieceServer implements AsyncDisposable {
   }
 
   #limited(frames: Frames | BulkFrames, peerId: string): Parameters<typeof answerPieces>[0] {
-    const { protocolTraffic } = this.#init
+    const { protocolTraffic, isMember } = this.#init
     return {
       read: frames.read.bind(frames),
-      writeBytes: frames.writeBytes.bind(frames),
+      // Strangers get no compression, which takes CPU time.
+      writeBytes: (bytes, signal) =>
+        isMember?.(peerId)
+          ? this.#links.measure(peerId, bytes.byteLength, () => frames.writeBytes(bytes, signal))
+          : frames.writeBytes(bytes, signal),
+      isSlow: () => isMember?.(peerId) === true && this.#links.isSlow(peerId),
       turn: frames.turn.bind(frames),
       async write(bytes, signal) {
         if (protocolTraffic?.appliesTo(peerId)) await protocolTraffic.turn(peerId, bytes.byteLength, signal)

@@ -97,7 +97,7 @@ describe('a bulk connection', () => {
     expect(socket.getEphemeralKeyInfo()).toMatchObject({ name: 'X25519' })
     const answer = await ask(socket)
     const [length = 0] = answer
-    expect(decodeGetAnswer(answer.subarray(1, 1 + length))).toBe(BLOB.byteLength)
+    expect(decodeGetAnswer(answer.subarray(1, 1 + length)).lengthBytes).toBe(BLOB.byteLength)
     expect(Buffer.compare(answer.subarray(1 + length), BLOB)).toBe(0)
     expect(node.server.servedBytes).toBe(BLOB.byteLength)
     expect(node.bulkServer.sentBytes).toBe(BLOB.byteLength)
