@@ -3,7 +3,7 @@ import { spawn } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import * as fs from 'node:fs'
 import { join } from 'node:path'
-import { afterAll, beforeAll, expect, it, vi } from 'vitest'
+import { afterAll, beforeAll, expect, it, onTestFinished, vi } from 'vitest'
 import { type RealAgent, run } from '../../support/agents.ts'
 import { seededBytes } from '../../support/seeded-bytes.ts'
 import { invite, joinWith, Lab, says } from '../members.ts'
@@ -60,7 +60,8 @@ async function expectSame(name, to) {
 it('sends differences from a folder that is served in place, whose old bytes are gone', async () => {
   create('live', 1)
   const follow = [...lab.command.slice(1), 'publish', lab.path('live'), '--follow', '--socket', nas.socket]
-  using publisher = spawn(process.execPath, follow, { env: { ...process.env, ...lab.env }, stdio: 'ignore' })
+  const publisher = spawn(process.execPath, follow, { env: { ...process.env, ...lab.env }, stdio: 'ignore' })
+  onTestFinished(() => void publisher.kill('SIGKILL'))
   await knows(laptop, 'live', 1)
   const get = ['get', 'live', '--to', lab.path('got'), '--update']
   await says(laptop, ...get)

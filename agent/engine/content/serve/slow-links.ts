@@ -4,6 +4,7 @@
  * Only time in which this thread is idle counts as waiting for the link. A machine that is short of CPU time therefore
  * does not compress, and one that becomes so by compressing sends some pieces as they are.
  */
+import { performance } from 'node:perf_hooks'
 import { BoundedMap } from '../../../../protocols/bounded-map.ts'
 
 /** 200 Mbit/s. Above that, compressing takes about as long as it saves. */
