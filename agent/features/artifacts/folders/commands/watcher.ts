@@ -56,13 +56,13 @@ export class Watcher implements Disposable {
     this.#changed = Promise.withResolvers()
     this.#paths = new Set()
     this.#events = 0
+    if (!isKnown) this.#rescanMs = undefined
     return isKnown ? paths : undefined
   }
 
   /** Call before the whole folder is listed. */
   reset(): void {
     for (const path of this.#watchers.keys()) this.remove(path)
-    this.#rescanMs = undefined
   }
 
   [Symbol.dispose](): void {

@@ -118,6 +118,19 @@ it('asks for a full scan after more events than the kernel may keep, and if the 
   expect(await listChanges(other, listing, new Set(['a']), {})).toBeUndefined()
 })
 
+it('waits again after a periodic scan, even if that failed before it listed anything', async () => {
+  using watcher = new Watcher()
+  using clock = vi.spyOn(performance, 'now')
+  const startMs = performance.now()
+  const path = fs.mkdtempSync(join(top, 'folder-'))
+  watcher.add('', path)
+  fs.mkdirSync(join(path, 'a'))
+  await watcher.settled(soon())
+  clock.mockReturnValue(startMs + 600_000)
+  expect(await watcher.settled(soon())).toBeUndefined()
+  await expect(watcher.settled(AbortSignal.timeout(100))).rejects.toThrow()
+})
+
 it('trusts its receipts only until another command has written them, and survives a torn line', () => {
   using copy = fresh()
   const from = { origin: 'nas' }
