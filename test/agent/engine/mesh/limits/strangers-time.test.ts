@@ -330,7 +330,10 @@ describe('a member that has used up its slice', () => {
     const { host, peer, stream, chunks } = await sending()
     for (let nth = 0; nth < 300; nth++) stream.send(Uint8Array.of(1))
     await nextTurn()
-    muxerOf(peer).maConn.stream.socket.pause().end()
+    const { socket } = muxerOf(peer).maConn.stream
+    socket.pause().end()
+    // The peer's other protocols may still write, which would turn the close into a reset.
+    socket.write = () => true
     await until('it is gone', () => !host.isConnected(peer.peerId))
     expect(Buffer.concat(chunks)).toHaveLength(300)
   })
