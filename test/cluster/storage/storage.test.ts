@@ -19,6 +19,7 @@ import { pattern } from '../../protocols/pieces/pattern.ts'
 import { Bundle, freePort, RealAgent, run, until } from '../../support/agents.ts'
 import { copy, imageAt, skopeo, writeImage } from '../../support/images.ts'
 import { needs } from '../../support/needs.ts'
+import { seededBytes } from '../../support/seeded-bytes.ts'
 import { allSee, findsNamed, invite, joinWith, Lab, refuses, says } from '../members.ts'
 
 const MIB = 2 ** 20
@@ -54,7 +55,8 @@ describe('pins', () => {
     await using a = await start('a')
     const folder = join(directory, 'wiki')
     mkdirSync(folder)
-    writeFileSync(join(folder, 'page'), pattern(3 * MIB, 1))
+    // Five blocks. With the manifest and its page, the folder has seven parts.
+    writeFileSync(join(folder, 'page'), seededBytes(3 * MIB))
     await a.json<PublishResult>('publish', folder, '--name', 'wiki')
     await a.json<PublishResult>('publish', fileOf('notes', 2 * MIB, 2), '--name', 'notes')
     const state = mkdtempSync(join(tmpdir(), 'undernet-room-b-'))
@@ -65,7 +67,7 @@ describe('pins', () => {
       await finds(b, 'wiki')
       await b.json('get', 'notes', '--to', join(directory, 'got'))
       const pin = await b.json<PinView>('pin', 'wiki')
-      expect(pin).toMatchObject({ name: 'wiki', network: 'open', type: 'folder', parts: 5, missing: 0 })
+      expect(pin).toMatchObject({ name: 'wiki', network: 'open', type: 'folder', parts: 7, missing: 0 })
       const { items } = await b.json<ContentList>('content')
       expect(items.map(({ what, reasons }) => [what, reasons.map(({ why }) => why).sort()])).toEqual([
         ['wiki/', ['fetched', 'pinned']],
@@ -81,13 +83,13 @@ describe('pins', () => {
       expect(would).toMatchObject({ blobs: 1, bytes: 2 * MIB, freed: [{ what: 'notes' }] })
       expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 1, dryRun: false })
       const { items } = await b.json<ContentList>('content', 'wiki')
-      expect(items.map(({ place }) => place)).toEqual(Array(5).fill('blobs'))
+      expect(items.map(({ place }) => place)).toEqual(Array(7).fill('blobs'))
       expect(
         (await b.run('publish', '--network', 'open', fileOf('large', 4 * MIB, 3), '--name', 'large')).stderr,
       ).toContain('no room for')
       expect(await b.json('pin', 'show', 'wiki')).toMatchObject({ name: 'wiki' })
       await b.json('pin', 'rm', 'wiki')
-      expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 5, freed: [{ what: 'wiki/' }] })
+      expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 7, freed: [{ what: 'wiki/' }] })
       expect((await b.json<ContentList>('content')).items).toEqual([])
     }
     const served = await a.json<ContentList>('content', '--sort', 'served')
