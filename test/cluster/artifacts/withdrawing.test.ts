@@ -48,7 +48,8 @@ test('a folder goes without its secrets, and the version that had them can be wi
   expect(await says(a, 'unpublish', 'site@1')).toContain('Withdrawn: site@1')
   expect(filesWith(join(a.state, 'blobs'), { SECRET })).toEqual([])
   const digests = () => fs.globSync('blobs/??/*', { cwd: b.state }).length
-  await until(() => digests() === 4, { what: () => `b keeps the blobs of the current version alone: ${digests()}` })
+  // The manifest, its page, and the pack with both files.
+  await until(() => digests() === 3, { what: () => `b keeps the blobs of the current version alone: ${digests()}` })
   expect(filesWith(join(b.state, 'blobs'), { SECRET })).toEqual([])
   expect(await refuses(b, 'get', 'site@1', '--to', lab.path('old'))).toContain('has no version 1')
   await refuses(b, 'get', first.artifact.cid, '--to', lab.path('old'))
