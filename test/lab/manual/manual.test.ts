@@ -26,6 +26,8 @@ import { type Box, Boxes } from '../boxes.ts'
 
 /** As the command line says that something is not there: what was done a moment ago on the other machine may not have arrived. */
 const EXIT_NOT_FOUND = 5
+/** As Podman says the same. */
+const NO_SUCH_IMAGE = /name unknown/
 const SHELLS = ['sh', 'console', 'bash']
 /** As one reads them. */
 const PATH_OF_HELLO = '/nix/store/…-hello'
@@ -107,7 +109,7 @@ describe('the manual', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podm
     await until(
       async () => {
         outcome = await box.type(line, input)
-        return outcome.code !== EXIT_NOT_FOUND
+        return outcome.code !== EXIT_NOT_FOUND && !(outcome.code !== 0 && NO_SUCH_IMAGE.test(outcome.stderr))
       },
       { what: () => `${line} on ${box.name}: ${outcome?.stderr}` },
     )
